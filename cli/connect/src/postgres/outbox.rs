@@ -11,32 +11,34 @@
 //! restart of the server, the connector trusts the position only as far as it finds its witnesses
 //! (broker/design/connectors.md).
 
+mod audit;
 mod position;
+mod query;
 mod table;
 
-use std::pin::pin;
 use std::time::Duration;
 
 use anyhow::ensure;
-use futures::TryStreamExt as _;
 use serde::Deserialize;
 use serde_saphyr::Spanned;
 use tokio::time::Instant;
 
+use self::audit::Known;
 use self::position::{Cursor, Poll, Position, Transactions};
-use self::table::{IdType, Table};
-use super::{Database, within_timeout};
+use self::table::{IdType, Page, Table};
+use super::Database;
 use crate::bucket::Key;
 use crate::config::{self, Secret, Tls};
 use crate::context::Context;
 use crate::gap::Gap;
 use crate::history::History;
-use crate::mapping::{Mapping, Message};
-use crate::writer::{BATCH_BYTES_MAX, BATCH_MESSAGES_MAX, Batch, Writer};
+use crate::mapping::Mapping;
+use crate::writer::{Batch, Writer};
 
 const DEFAULT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// An idle connector replaces a witness whose row was deleted or updated at this interval.
 const WITNESS_INTERVAL: Duration = Duration::from_secs(5);
+const AUDIT_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -105,8 +107,14 @@ pub(crate) async fn run(
         position.table
     );
     let poll_interval = spec.poll_interval()?;
-    let mut progress =
-        Progress { name: &cx.connector.name, table, writer: Writer::new(cx).await?, position, key };
+    let mut progress = Progress {
+        name: &cx.connector.name,
+        table,
+        writer: Writer::new(cx).await?,
+        position,
+        key,
+        next_audit: Instant::now(),
+    };
     progress.verify().await?;
     let mut next_witness = Instant::now() + WITNESS_INTERVAL;
     while !cx.is_stopping() {
@@ -134,6 +142,7 @@ struct Progress<'a> {
     writer: Writer<'a>,
     position: Position,
     key: &'a mut Key,
+    next_audit: Instant,
 }
 
 impl Progress<'_> {
@@ -171,8 +180,41 @@ impl Progress<'_> {
             }
             self.position = rewound;
         }
+        self.position.known.take_if(|known| matches!(known, Known::Ids(_)) != self.table.has_ordered_ids);
+        self.save_with_evidence().await
+    }
+
+    /// Saves a position that covers other transactions than before.
+    async fn save_with_evidence(&mut self) -> anyhow::Result<()> {
+        if self.position.known.is_none() {
+            self.position.known = Some(Known::read(&self.table, self.position.covered()).await?);
+        }
         self.add_witness().await?;
         self.save().await
+    }
+
+    /// Stops at rows that have appeared among the stored transactions.
+    async fn audit(&mut self) -> anyhow::Result<()> {
+        self.next_audit = Instant::now() + AUDIT_INTERVAL;
+        let before = self.position.known.clone();
+        if let Some(known) = &mut self.position.known
+            && let Some(rows) = known.audit(&self.table, &self.position.stored).await?
+        {
+            let reason = format!(
+                "{rows} were not read, because their txid is not that of the transaction that inserted them; set it to \
+                 pg_current_xact_id() to store them"
+            );
+            return Err(Gap::new(
+                reason,
+                "continue, and skip those that you have not corrected",
+                &self.position,
+            )
+            .into());
+        }
+        if self.position.known != before {
+            self.save().await?;
+        }
+        Ok(())
     }
 
     /// The position as far as its witnesses confirm it, and the number of rows that it no longer covers.
@@ -206,6 +248,10 @@ impl Progress<'_> {
             let remedy = "continue after the last row that is known to be stored";
             return Err(Gap::new(reason.to_owned(), remedy, &self.rewound().await?.0).into());
         }
+        // The ids of this poll may displace the holes in which unread rows are.
+        if Instant::now() >= self.next_audit || (new.is_some() && self.table.has_ordered_ids) {
+            self.audit().await?;
+        }
         let Some(new) = new else { return Ok(false) };
         // Not the snapshot's end: after a crash, Postgres reuses the ids above the last transaction that reached its log.
         let end = stored_end.max(new.newest_txid + 1);
@@ -219,6 +265,9 @@ impl Progress<'_> {
             let (name, suffix) = (self.name, &self.position.history);
             tracing::warn!("connector {name}: the table reuses ids, so message ids now end with {suffix}");
         }
+        if let Some(known) = &mut self.position.known {
+            known.add_poll(&new);
+        }
         let open = snapshot.open.into_iter().filter(|txid| *txid < end).collect();
         self.position.poll = Some(Poll {
             finished: Transactions { end, open },
@@ -226,52 +275,31 @@ impl Progress<'_> {
             first_key: (self.table.id_type != IdType::Integer).then(String::new),
             last_id: new.last,
         });
-        self.add_witness().await?;
-        self.save().await?;
+        self.save_with_evidence().await?;
         Ok(true)
     }
 
-    /// Stores the next rows of a poll. Large rows make several batches.
+    /// Stores the next rows of a poll.
     async fn store_page(&mut self, poll: &Poll) -> anyhow::Result<()> {
-        let mut rows = pin!(self.table.page(&self.position.stored, poll).await?);
-        let (mut messages, mut cursors, mut bytes) = (Vec::new(), Vec::new(), 0);
-        while let Some(row) = within_timeout(rows.try_next()).await? {
-            let cursor = Table::cursor(&row)?;
-            let is_next_page = cursors.len() == BATCH_MESSAGES_MAX;
-            if bytes >= BATCH_BYTES_MAX || is_next_page {
-                self.store(std::mem::take(&mut messages), &cursors).await?;
-                self.save_at(&cursor).await?;
-                bytes = 0;
-                if is_next_page {
-                    return Ok(());
-                }
-            }
-            let message = self.table.message(&row, &cursor, cursors.len(), &self.position.history)?;
-            bytes += message.payload.len() + message.headers.bytes();
-            if cursor.key.is_none() {
-                self.position.used_ids.insert(cursor.number, cursor.number);
-            }
-            messages.push(message);
-            cursors.push(cursor);
+        let Page { messages, cursors, next } = self.table.page(&self.position, poll).await?;
+        for cursor in cursors.iter().filter(|cursor| cursor.key.is_none()) {
+            self.position.use_id(cursor.number);
         }
-        self.store(messages, &cursors).await?;
-        if cursors.last().is_none_or(|last| last.number != poll.last_id) {
-            // A predecessor may have stored the rows that have been deleted since the poll.
-            self.position.use_ids_of_poll();
-        }
-        (self.position.stored, self.position.poll) = (poll.finished.clone(), None);
-        self.save().await
-    }
-
-    /// The offset of a message is the index of its cursor.
-    async fn store(&mut self, messages: Vec<Message>, cursors: &[Cursor]) -> anyhow::Result<()> {
         let mut batch = Batch::new(messages);
         while let Some(next_messages) = self.writer.store(&mut batch).await? {
             for (_, index) in next_messages {
                 self.save_at(&cursors[index as usize]).await?;
             }
         }
-        Ok(())
+        if let Some(next) = next {
+            return self.save_at(&next).await;
+        }
+        if cursors.last().is_none_or(|last| last.number != poll.last_id) {
+            // A predecessor may have stored the rows that have been deleted since the poll.
+            self.position.use_ids_of_poll();
+        }
+        (self.position.stored, self.position.poll) = (poll.finished.clone(), None);
+        self.save().await
     }
 
     async fn save_at(&mut self, next: &Cursor) -> anyhow::Result<()> {

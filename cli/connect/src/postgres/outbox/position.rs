@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::audit::Known;
 use crate::history::History;
 
 const WITNESSES_MAX: usize = 24;
@@ -25,6 +26,8 @@ pub(super) struct Position {
     /// The integer ids that have made message ids in this history.
     #[serde(default)]
     pub(super) used_ids: IdRanges,
+    /// `None` until it is read from the table, at the start and whenever the table has another history.
+    pub(super) known: Option<Known>,
 }
 
 impl Position {
@@ -68,7 +71,16 @@ impl Position {
             transactions.open.retain(|txid| *txid < end);
         }
         self.witnesses.retain(|witness| witness.txid < end);
+        self.known = None;
         true
+    }
+
+    /// Notes the integer id of a row that was read.
+    pub(super) fn use_id(&mut self, id: i64) {
+        self.used_ids.insert(id, id);
+        if let Some(known) = &mut self.known {
+            known.add_id(id);
+        }
     }
 
     /// Counts every id within the bounds of the poll as used.
@@ -79,7 +91,7 @@ impl Position {
     }
 
     pub(super) fn begin_history(&mut self) {
-        (self.history, self.used_ids) = (History::another(), IdRanges::default());
+        (self.history, self.used_ids, self.known) = (History::another(), IdRanges::default(), None);
     }
 }
 
@@ -114,7 +126,7 @@ pub(super) struct Witness {
 
 /// A set of ids, as the ascending starts and exclusive ends of its ranges. Beyond the limit the lowest ranges merge, so it may
 /// have ids that were never inserted.
-#[derive(Clone, Default, Deserialize, Serialize)]
+#[derive(Clone, Default, Deserialize, Eq, PartialEq, Serialize)]
 pub(super) struct IdRanges(pub(super) Vec<i64>);
 
 impl IdRanges {
@@ -127,6 +139,13 @@ impl IdRanges {
         if self.0.len() > 2 * ID_RANGES_MAX {
             self.0.drain(1..3);
         }
+    }
+
+    /// The first and the last ids of the ranges that the set lacks.
+    pub(super) fn holes(&self) -> (Vec<i64>, Vec<i64>) {
+        let firsts = [i64::MIN].into_iter().chain(self.0.iter().copied().skip(1).step_by(2));
+        let lasts = self.0.iter().step_by(2).map(|start| start.checked_sub(1)).chain([Some(i64::MAX)]);
+        firsts.zip(lasts).filter_map(|(first, last)| Some((first, last?))).unzip()
     }
 }
 

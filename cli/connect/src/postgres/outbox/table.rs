@@ -1,20 +1,24 @@
 //! The queries of an outbox table, and its rows as messages.
 
 use std::borrow::Cow;
+use std::pin::pin;
 
 use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
+use futures::TryStreamExt as _;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use serde_json::Value;
-use tokio_postgres::types::ToSql;
-use tokio_postgres::{Client, Row, RowStream, Statement};
+use tokio_postgres::types::Type;
+use tokio_postgres::{Client, Row};
 
+use super::audit::Census;
 use super::position::{Cursor, IdRanges, Poll, Position, Transactions, Witness};
+use super::query::{self, Parameter};
 use super::{Columns, Spec};
 use crate::history::History;
 use crate::mapping::{Mapping, Message, Record};
 use crate::postgres::{quoted, within_timeout};
-use crate::writer::BATCH_MESSAGES_MAX;
+use crate::writer::{BATCH_BYTES_MAX, BATCH_MESSAGES_MAX};
 
 /// A page has the two parts of the cursor, the payload, the headers, the other columns as JSON, and then the fields of the templates.
 const FIRST_FIELD: usize = 5;
@@ -39,6 +43,10 @@ const ID_BYTES_MAX: usize = 256;
 const NOT_IN_IDS: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
 /// The rows whose ids are looked up for a position that does not list the used ones.
 const SAMPLE_ROWS: usize = 4096;
+/// A census counts about this many of the newest rows.
+const CENSUS_ROWS: usize = 10_000;
+/// The first page is short, because the size of the rows is not known yet.
+const FIRST_PAGE_ROWS: usize = 256;
 
 #[derive(Clone, Copy, Eq, PartialEq)]
 pub(super) enum IdType {
@@ -49,6 +57,8 @@ pub(super) enum IdType {
 
 /// What a poll has found.
 pub(super) struct NewRows {
+    pub(super) count: i64,
+    pub(super) oldest_txid: i64,
     pub(super) newest_txid: i64,
     /// The numbers in the first and the last cursor.
     pub(super) first: i64,
@@ -56,18 +66,31 @@ pub(super) struct NewRows {
     pub(super) reuses_ids: bool,
 }
 
+/// The next rows of a poll, which make one batch.
+#[derive(Default)]
+pub(super) struct Page {
+    /// The offset of a message is the index of its cursor.
+    pub(super) messages: Vec<Message>,
+    pub(super) cursors: Vec<Cursor>,
+    /// Where the next page begins, if there is one.
+    pub(super) next: Option<Cursor>,
+}
+
 pub(super) struct Table<'a> {
     client: &'a Client,
     mapping: &'a Mapping,
     fields: Vec<&'a str>,
     pub(super) id_type: IdType,
+    /// Whether the ids are integers with an index.
+    pub(super) has_ordered_ids: bool,
     has_json: bool,
     sql: Sql,
-    /// The value of [`Sql::identity`] when the statements were prepared.
+    /// The value of [`Sql::identity`] when the columns were read.
     identity: String,
-    poll: Statement,
-    page: Statement,
-    newest: Statement,
+    /// The query of a page, without its limit.
+    page: String,
+    /// How many rows are expected to fill a batch.
+    page_rows: usize,
 }
 
 /// The parts of the queries, in which the table is `t`.
@@ -111,14 +134,13 @@ impl Sql {
             "SELECT {}, pg_snapshot_xmax(pg_current_snapshot())::text::int8, \
                     ARRAY(SELECT pg_snapshot_xip(pg_current_snapshot())::text::int8), \
                     max({txid}::text::int8), min({number}), max({number}), \
-                    bool_or(width_bucket({number}, $3::int8[]) % 2 = 1) \
+                    bool_or(width_bucket({number}, $3::int8[]) % 2 = 1), count(*), min({txid}::text::int8) \
              FROM {table} t WHERE {}",
             Self::identity(4),
             self.is_new(),
         )
     }
 
-    /// It has one row more than a batch, where the next page begins.
     fn page(&self, id_type: IdType, selected: &str) -> String {
         let Self { table, id, txid, .. } = self;
         let (cursor, remains, order) = if id_type == IdType::Integer {
@@ -135,11 +157,16 @@ impl Sql {
             (format!("{txid}::text::int8, {key}"), remains, format!("{txid}, 2"))
         };
         format!(
-            "SELECT {cursor}, {selected} FROM {table} t WHERE {} AND {} AND {remains} ORDER BY {order} LIMIT {}",
+            "SELECT {cursor}, {selected} FROM {table} t WHERE {} AND {} AND {remains} ORDER BY {order}",
             self.is_new(),
             self.is_in(3),
-            BATCH_MESSAGES_MAX + 1,
         )
+    }
+
+    /// Counts the rows of the transactions in the first two parameters, from the transaction id in this expression on.
+    fn count(&self, from: &str) -> String {
+        let Self { table, txid, .. } = self;
+        format!("SELECT count(*) FROM {table} t WHERE {} AND {txid} >= {from}::text::xid8", self.is_in(1))
     }
 
     fn newest(&self) -> String {
@@ -161,10 +188,8 @@ impl<'a> Table<'a> {
         let columns = read_columns(client, &table).await?;
         let (id_type, payload_type) = check_table(&table, &columns, &spec.columns)?;
         check_mapping(&columns, mapping)?;
-        // A generic plan does not know that few rows are new, and may scan the whole table.
-        within_timeout(client.batch_execute("SET plan_cache_mode = force_custom_plan")).await?;
         let query = format!("SELECT {}, has_table_privilege($1::text, 'SELECT')", Sql::identity(1));
-        let about = within_timeout(client.query_one(&query, &[&table])).await?;
+        let about = query::one(client, &query, &[(&table, Type::TEXT)]).await?;
         let column = |name: &str| format!("t.{}", quoted(name));
         let (id, txid) = (column(&spec.columns.id), column(&spec.columns.txid));
         let payload = match (column(&spec.columns.payload), payload_type.as_str()) {
@@ -186,18 +211,23 @@ impl<'a> Table<'a> {
         let others = format!("(SELECT left(to_json(r.*)::text, {ROW_BYTES_MAX}) FROM (SELECT {others}) r)");
         let sql = Sql { table, id, txid, digest };
         let page = sql.page(id_type, &format!("{payload}, {headers}::text, {others}{selected}"));
-        Ok(Self {
+        let has_index = columns.iter().any(|column| column.name == spec.columns.id && column.has_index);
+        let table = Self {
             client,
             mapping,
             fields,
             id_type,
+            has_ordered_ids: id_type == IdType::Integer && has_index,
             has_json: matches!(payload_type.as_str(), "json" | "jsonb"),
             identity: about.try_get(0)?,
-            poll: within_timeout(client.prepare(&sql.poll(id_type))).await?,
-            page: within_timeout(client.prepare(&page)).await?,
-            newest: within_timeout(client.prepare(&sql.newest())).await?,
+            page,
+            page_rows: FIRST_PAGE_ROWS,
             sql,
-        })
+        };
+        // A page without rows shows an unknown column or a missing privilege before the first row does.
+        let nothing = Poll { finished: Transactions::default(), first_id: 0, first_key: None, last_id: 0 };
+        table.read_page(&nothing.finished, &nothing, &History::default()).await?;
+        Ok(table)
     }
 
     /// A name for this table in this run of the server, and the transaction id after the last finished one.
@@ -205,7 +235,7 @@ impl<'a> Table<'a> {
         // The server recovers from the crash of a backend without a restart, but it resets its statistics.
         let query = "SELECT concat(extract(epoch FROM pg_stat_get_bgwriter_stat_reset_time())), \
                             pg_snapshot_xmax(pg_current_snapshot())::text::int8";
-        let row = within_timeout(self.client.query_one(query, &[])).await?;
+        let row = query::one(self.client, query, &[]).await?;
         Ok((format!("{} {}", self.identity, row.try_get::<_, &str>(0)?), row.try_get(1)?))
     }
 
@@ -213,8 +243,8 @@ impl<'a> Table<'a> {
     pub(super) async fn poll(&self, position: &Position) -> anyhow::Result<(Transactions, Option<NewRows>)> {
         let Position { stored, used_ids, .. } = position;
         let used_ids = if self.id_type == IdType::Integer { &used_ids.0[..] } else { &[] };
-        let parameters: [&(dyn ToSql + Sync); 4] = [&stored.end, &stored.open, &used_ids, &self.sql.table];
-        let row = within_timeout(self.client.query_one(&self.poll, &parameters)).await?;
+        let parameters = parameters(stored, &[(&used_ids, Type::INT8_ARRAY), (&self.sql.table, Type::TEXT)]);
+        let row = query::one(self.client, &self.sql.poll(self.id_type), &parameters).await?;
         ensure!(row.try_get::<_, &str>(0)? == self.identity, "the table or the Postgres server was replaced");
         let snapshot = Transactions { end: row.try_get(1)?, open: row.try_get(2)? };
         let Some(newest_txid) = row.try_get(3)? else { return Ok((snapshot, None)) };
@@ -223,41 +253,108 @@ impl<'a> Table<'a> {
             first: row.try_get(4)?,
             last: row.try_get(5)?,
             reuses_ids: row.try_get(6)?,
+            count: row.try_get(7)?,
+            oldest_txid: row.try_get(8)?,
         };
         Ok((snapshot, Some(new)))
     }
 
-    /// The next rows of a poll.
-    pub(super) async fn page(&self, stored: &Transactions, poll: &Poll) -> anyhow::Result<RowStream> {
+    /// The next rows of a poll. The query has ended when this returns.
+    pub(super) async fn page(&mut self, position: &Position, poll: &Poll) -> anyhow::Result<Page> {
+        let (page, bytes) = self.read_page(&position.stored, poll, &position.history).await?;
+        if page.next.is_some() {
+            let fitting = page.messages.len().saturating_mul(BATCH_BYTES_MAX) / bytes.max(1);
+            self.page_rows = fitting.clamp(1, BATCH_MESSAGES_MAX);
+        }
+        Ok(page)
+    }
+
+    /// Also returns the size of the messages. Rows that do not fit into the batch are received and dropped, to end the query.
+    async fn read_page(
+        &self,
+        stored: &Transactions,
+        poll: &Poll,
+        history: &History,
+    ) -> anyhow::Result<(Page, usize)> {
         let Poll { finished, first_id, first_key, last_id } = poll;
-        let parameters: Vec<&(dyn ToSql + Sync)> =
-            vec![&stored.end, &stored.open, &finished.end, &finished.open, first_id, last_id, first_key];
-        within_timeout(self.client.query_raw(&self.page, parameters)).await
+        let bounds =
+            parameters(finished, &[(first_id, Type::INT8), (last_id, Type::INT8), (first_key, Type::TEXT)]);
+        let query = format!("{} LIMIT {}", self.page, self.page_rows + 1);
+        let mut rows = pin!(query::stream(self.client, &query, &parameters(stored, &bounds)).await?);
+        let (mut page, mut bytes) = (Page::default(), 0);
+        while let Some(row) = within_timeout(rows.try_next()).await? {
+            let (cursor, index) = (Self::cursor(&row)?, page.cursors.len());
+            if bytes >= BATCH_BYTES_MAX || index == self.page_rows {
+                page.next.get_or_insert(cursor);
+                continue;
+            }
+            let message = self.message(&row, &cursor, index, history)?;
+            bytes += message.payload.len() + message.headers.bytes();
+            page.messages.push(message);
+            page.cursors.push(cursor);
+        }
+        Ok((page, bytes))
     }
 
     /// A row of the newest of these transactions that has any.
     pub(super) async fn newest(&self, among: &Transactions) -> anyhow::Result<Option<Witness>> {
-        let row = within_timeout(self.client.query_opt(&self.newest, &[&among.end, &among.open])).await?;
+        let row = query::all(self.client, &self.sql.newest(), &parameters(among, &[])).await?.pop();
         row.map(|row| Ok(Witness { txid: row.try_get(0)?, digest: row.try_get(1)? })).transpose()
     }
 
     pub(super) async fn has(&self, witness: &Witness) -> anyhow::Result<bool> {
         let Sql { table, txid, digest, .. } = &self.sql;
         let query =
-            format!("SELECT FROM {table} t WHERE {txid} = $1::int8::text::xid8 AND {digest} = $2 LIMIT 1");
-        Ok(within_timeout(self.client.query_opt(&query, &[&witness.txid, &witness.digest])).await?.is_some())
+            format!("SELECT 1 FROM {table} t WHERE {txid} = $1::int8::text::xid8 AND {digest} = $2 LIMIT 1");
+        let parameters: [Parameter<'_>; 2] = [(&witness.txid, Type::INT8), (&witness.digest, Type::TEXT)];
+        Ok(!query::all(self.client, &query, &parameters).await?.is_empty())
     }
 
     /// The number of rows of these transactions, from a transaction id on.
     pub(super) async fn count(&self, from: i64, among: &Transactions) -> anyhow::Result<i64> {
+        let parameters = parameters(among, &[(&from, Type::INT8)]);
+        Ok(query::one(self.client, &self.sql.count("$3::int8"), &parameters).await?.try_get(0)?)
+    }
+
+    /// A census of these transactions, and the [`Self::count`] in the same snapshot.
+    pub(super) async fn census(&self, among: &Transactions, from: i64) -> anyhow::Result<(Census, i64)> {
         let Sql { table, txid, .. } = &self.sql;
+        let txids = format!("SELECT {txid} FROM {table} t WHERE {} ORDER BY {txid}", self.sql.is_in(1));
         let query = format!(
-            "SELECT count(*) FROM {table} t WHERE {} AND {txid} >= $3::int8::text::xid8",
+            "WITH recent AS MATERIALIZED \
+                 (SELECT coalesce(({txids} DESC OFFSET {CENSUS_ROWS} LIMIT 1)::text::int8 + 1, 0) AS txid) \
+             SELECT ({txids} LIMIT 1)::text::int8, ({}), recent.txid, ({}) FROM recent",
+            self.sql.count("recent.txid"),
+            self.sql.count("$3::int8"),
+        );
+        let row = query::one(self.client, &query, &parameters(among, &[(&from, Type::INT8)])).await?;
+        let census = Census {
+            oldest_txid: row.try_get::<_, Option<i64>>(0)?.unwrap_or(i64::MAX),
+            rows: row.try_get(1)?,
+            from_txid: row.try_get(2)?,
+        };
+        Ok((census, row.try_get(3)?))
+    }
+
+    /// The number of rows of these transactions that have other ids, and the lowest and the highest of those.
+    pub(super) async fn rows_outside(
+        &self,
+        ids: &IdRanges,
+        among: &Transactions,
+    ) -> anyhow::Result<Option<(i64, i64, i64)>> {
+        let Sql { table, id, .. } = &self.sql;
+        let query = format!(
+            "SELECT sum(found.n)::int8, min(found.low)::int8, max(found.high)::int8 \
+             FROM unnest($3::int8[], $4::int8[]) hole(low, high), \
+                  LATERAL (SELECT count(*), min({id}), max({id}) FROM {table} t \
+                           WHERE {id} BETWEEN hole.low AND hole.high AND {}) found(n, low, high)",
             self.sql.is_in(1)
         );
-        Ok(within_timeout(self.client.query_one(&query, &[&among.end, &among.open, &from]))
-            .await?
-            .try_get(0)?)
+        let (firsts, lasts) = ids.holes();
+        let parameters = parameters(among, &[(&firsts, Type::INT8_ARRAY), (&lasts, Type::INT8_ARRAY)]);
+        let row = query::one(self.client, &query, &parameters).await?;
+        let Some(lowest) = row.try_get(1)? else { return Ok(None) };
+        Ok(Some((row.try_get(0)?, lowest, row.try_get(2)?)))
     }
 
     /// The integer ids that these transactions have used, as far as the table still shows it.
@@ -272,7 +369,7 @@ impl<'a> Table<'a> {
             self.sql.is_in(1)
         );
         let mut lowest = 1;
-        for row in within_timeout(self.client.query(&query, &[&among.end, &among.open])).await? {
+        for row in query::all(self.client, &query, &parameters(among, &[])).await? {
             lowest = row.try_get(0)?;
             used.insert(lowest, lowest);
         }
@@ -281,11 +378,11 @@ impl<'a> Table<'a> {
         Ok(used)
     }
 
-    pub(super) fn cursor(row: &Row) -> anyhow::Result<Cursor> {
+    fn cursor(row: &Row) -> anyhow::Result<Cursor> {
         Ok(Cursor { number: row.try_get(0)?, key: row.try_get(1)? })
     }
 
-    pub(super) fn message(
+    fn message(
         &self,
         row: &Row,
         cursor: &Cursor,
@@ -328,15 +425,26 @@ impl<'a> Table<'a> {
     }
 }
 
+/// The two parameters of a set of transactions, and then the others.
+fn parameters<'a>(transactions: &'a Transactions, others: &[Parameter<'a>]) -> Vec<Parameter<'a>> {
+    let first: [Parameter<'a>; 2] = [(&transactions.end, Type::INT8), (&transactions.open, Type::INT8_ARRAY)];
+    [&first[..], others].concat()
+}
+
 struct Column {
     name: String,
     kind: String,
     is_required: bool,
     is_readable: bool,
+    /// Whether a B-tree of all rows begins with it.
+    has_index: bool,
 }
 
 async fn read_columns(client: &Client, table: &str) -> anyhow::Result<Vec<Column>> {
-    let query = "SELECT attname::text, atttypid::regtype::text, attnotnull, has_column_privilege(attrelid, attnum, 'SELECT') \
+    let query = "SELECT attname::text, atttypid::regtype::text, attnotnull, has_column_privilege(attrelid, attnum, 'SELECT'), \
+                        EXISTS (SELECT FROM pg_index i JOIN pg_class c ON c.oid = i.indexrelid JOIN pg_am m ON m.oid = c.relam \
+                                WHERE i.indrelid = attrelid AND i.indkey[0] = attnum AND i.indisvalid AND i.indpred IS NULL \
+                                      AND m.amname = 'btree') \
                  FROM pg_attribute WHERE attrelid = $1::text::regclass AND attnum > 0 AND NOT attisdropped ORDER BY attnum";
     let column = |row: &Row| -> anyhow::Result<Column> {
         Ok(Column {
@@ -344,9 +452,10 @@ async fn read_columns(client: &Client, table: &str) -> anyhow::Result<Vec<Column
             kind: row.try_get(1)?,
             is_required: row.try_get(2)?,
             is_readable: row.try_get(3)?,
+            has_index: row.try_get(4)?,
         })
     };
-    within_timeout(client.query(query, &[&table])).await?.iter().map(column).collect()
+    query::all(client, query, &[(&table, Type::TEXT)]).await?.iter().map(column).collect()
 }
 
 /// Refuses a mapping that would make every row a dead letter. Postgres itself refuses one with an unknown column.
