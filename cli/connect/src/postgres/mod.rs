@@ -4,12 +4,13 @@ pub(crate) mod notify;
 pub(crate) mod outbox;
 mod url;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, ensure};
 use rand::seq::SliceRandom as _;
 use serde_saphyr::Spanned;
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio_postgres::config::{Host, LoadBalanceHosts, SslMode};
 use tokio_postgres::{AsyncMessage, Client, Config, Notification};
@@ -21,8 +22,12 @@ use crate::config::{Secret, Tls, check, check_optional};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Long enough for the first scan of a large table.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
-/// When this many notifications wait for the writer, further ones wait in Postgres.
-const NOTIFICATIONS_MAX: usize = 1024;
+/// The memory for notifications that wait for the writer. Each counts with its payload and the overhead.
+const BACKLOG_BYTES_MAX: usize = 32 << 20;
+const NOTIFICATION_OVERHEAD: usize = 256;
+/// How long further notifications may wait in Postgres. A backend that can not send them holds a snapshot, which stops vacuum,
+/// and fills the server's queue, after which the application's own `NOTIFY` fails.
+const BACKLOG_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The settings of a connection.
 struct Database<'a> {
@@ -112,26 +117,43 @@ fn with_one_host(all: &Config, index: usize) -> Config {
 /// A connection, which closes when this is dropped.
 struct Session {
     client: Client,
-    notifications: mpsc::Receiver<Notification>,
-    _driver: JoinSet<()>,
+    /// Each with its share of the backlog's memory.
+    notifications: mpsc::Receiver<(Notification, OwnedSemaphorePermit)>,
+    driver: JoinSet<anyhow::Result<()>>,
 }
 
 impl Session {
     async fn open(config: &Config, tls: MakeRustlsConnect) -> anyhow::Result<Self> {
         let (client, mut connection) = config.connect(tls).await?;
-        let (sender, notifications) = mpsc::channel(NOTIFICATIONS_MAX);
+        let (sender, notifications) = mpsc::channel(BACKLOG_BYTES_MAX / NOTIFICATION_OVERHEAD);
+        let backlog = Arc::new(Semaphore::new(BACKLOG_BYTES_MAX));
         let mut driver = JoinSet::new();
         driver.spawn(async move {
-            while let Some(Ok(message)) = std::future::poll_fn(|cx| connection.poll_message(cx)).await {
-                if let AsyncMessage::Notification(notification) = message {
-                    let _ = sender.send(notification).await;
+            while let Some(message) = std::future::poll_fn(|cx| connection.poll_message(cx)).await {
+                if let AsyncMessage::Notification(notification) = message.context("read from Postgres")? {
+                    let bytes = u32::try_from(notification.payload().len() + NOTIFICATION_OVERHEAD)?;
+                    let share = Arc::clone(&backlog).acquire_many_owned(bytes);
+                    let share = tokio::time::timeout(BACKLOG_TIMEOUT, share).await.ok().context(
+                        "notifications were lost: too many waited for the stream, so the connector stopped listening",
+                    )??;
+                    sender.send((notification, share)).await?;
                 }
             }
+            anyhow::Ok(())
         });
         // A standby has no notifications, and its snapshots do not list the open transactions.
-        let is_standby: bool = client.query_one("SELECT pg_is_in_recovery()", &[]).await?.try_get(0)?;
+        let is_standby: bool = client.query_typed_one("SELECT pg_is_in_recovery()", &[]).await?.try_get(0)?;
         ensure!(!is_standby, "the server is a standby; connect to the primary");
-        Ok(Self { client, notifications, _driver: driver })
+        Ok(Self { client, notifications, driver })
+    }
+
+    /// Why the notifications have ended.
+    async fn failure(&mut self) -> anyhow::Error {
+        match self.driver.join_next().await {
+            Some(Ok(Err(error))) => error,
+            Some(Err(error)) => error.into(),
+            Some(Ok(Ok(()))) | None => anyhow!("Postgres closed the connection"),
+        }
     }
 }
 

@@ -1,22 +1,26 @@
 //! Postgres `LISTEN`/`NOTIFY` to subjects, at most once: Postgres keeps no notification for a client that is not listening.
+//!
+//! A pooler in transaction mode accepts `LISTEN`, and then passes nothing on. So the connector notifies itself from a second
+//! connection, before it reports that it is running and whenever it is idle.
 
 use std::borrow::Cow;
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
 use serde::Deserialize;
 use serde_saphyr::Spanned;
 
-use super::{Database, NOTIFICATIONS_MAX, quoted, within_timeout};
+use super::{Database, Session, quoted, within_timeout};
 use crate::config::{Secret, Tls, check};
 use crate::context::Context;
 use crate::headers;
 use crate::mapping::{Mapping, Record};
 use crate::writer::{Batch, Writer};
 
-/// An idle connection is tested at this interval.
-const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// An idle connection is tested at this interval, and the test's notification may take as long.
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+const BATCH_NOTIFICATIONS_MAX: usize = 1024;
 /// Postgres truncates longer identifiers.
 const CHANNEL_BYTES_MAX: usize = 63;
 
@@ -53,34 +57,82 @@ pub(crate) fn check_field(name: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-pub(crate) async fn run(cx: &Context<'_>, spec: &Spec, mapping: &Mapping) -> anyhow::Result<()> {
+/// The second connection, and the channel on which the connector notifies itself.
+struct Probe {
+    session: Session,
+    channel: String,
+}
+
+impl Probe {
+    /// Sends a notification, and fails unless the caller receives one in time and drops this future. The listener must send nothing
+    /// meanwhile, because a pooler passes notifications on during a query.
+    async fn expire(&self) -> anyhow::Result<()> {
+        within_timeout(self.session.client.batch_execute(&format!("NOTIFY {}", self.channel))).await?;
+        tokio::time::sleep(PROBE_INTERVAL).await;
+        bail!(
+            "a test notification did not arrive, as behind a pooler in transaction mode; connect to Postgres directly, or \
+             through a pooler in session mode"
+        )
+    }
+}
+
+/// Listens on the channels, once a notification has proved to arrive.
+async fn listen(spec: &Spec, connector: &str) -> anyhow::Result<(Session, Probe)> {
     let mut session = spec.database().connect().await?;
-    let mut writer = Writer::new(cx).await?;
+    let probe = Probe {
+        session: spec
+            .database()
+            .connect()
+            .await
+            .context("open a second connection for test notifications")?,
+        channel: format!("levee_connect_{:08x}", crc32c::crc32c(connector.as_bytes())),
+    };
+    within_timeout(session.client.batch_execute(&format!("LISTEN {}", probe.channel))).await?;
+    let arrival = async {
+        while let Some((notification, _)) = session.notifications.recv().await {
+            if notification.channel() == probe.channel {
+                return Ok(());
+            }
+        }
+        Err(session.failure().await)
+    };
+    tokio::select! {
+        biased;
+        outcome = arrival => outcome?,
+        outcome = probe.expire() => outcome?,
+    }
     let listen: String = spec.channels.value.iter().map(|name| format!("LISTEN {};", quoted(name))).collect();
     within_timeout(session.client.batch_execute(&listen)).await?;
+    Ok((session, probe))
+}
+
+pub(crate) async fn run(cx: &Context<'_>, spec: &Spec, mapping: &Mapping) -> anyhow::Result<()> {
+    let mut writer = Writer::new(cx).await?;
+    let (mut session, probe) = listen(spec, &cx.connector.name).await?;
     // Notifications have no identity. These ids only deduplicate the writer's retries.
     let (run_id, mut count) = (rand::random::<u64>(), 0_u64);
     let mut received = Vec::new();
     while !cx.is_stopping() {
         cx.status.running();
-        let probe = async {
-            loop {
-                tokio::time::sleep(PROBE_INTERVAL).await;
-                within_timeout(session.client.batch_execute("")).await?;
-                if cx.is_stopping() {
-                    return anyhow::Ok(());
-                }
+        let idle = async {
+            cx.idle(PROBE_INTERVAL).await;
+            if cx.is_stopping() {
+                return Ok(());
             }
+            // Postgres and poolers may close a connection that sends nothing.
+            within_timeout(session.client.batch_execute("")).await?;
+            probe.expire().await
         };
-        tokio::select! {
+        let is_closed = tokio::select! {
             biased;
-            count = session.notifications.recv_many(&mut received, NOTIFICATIONS_MAX) => {
-                ensure!(count > 0, "Postgres closed the connection");
-            }
-            outcome = probe => outcome?,
+            count = session.notifications.recv_many(&mut received, BATCH_NOTIFICATIONS_MAX) => count == 0,
+            outcome = idle => return outcome,
+        };
+        if is_closed {
+            return Err(session.failure().await);
         }
         let mut messages = Vec::with_capacity(received.len());
-        for notification in received.drain(..) {
+        for (notification, _) in received.drain(..).filter(|(each, _)| each.channel() != probe.channel) {
             count += 1;
             let mut record = Record {
                 id: format!("{run_id:016x}:{count}"),
