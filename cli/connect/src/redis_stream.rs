@@ -2,6 +2,9 @@
 //!
 //! An entry is acknowledged after its PubAck. Each batch consists of the group's oldest pending entries, whichever consumer
 //! read them. So the entries that a crashed or deposed instance took are stored before newer ones.
+//!
+//! An entry that is not pending need not be stored: another client can acknowledge it, or delete its consumer. So the position
+//! lists the entries of the batch until they are stored, and each batch must follow the last one without a hole.
 
 mod entry;
 mod group;
@@ -13,6 +16,7 @@ use redis::{Client, ClientTlsConfig, ConnectionAddr, ProtocolVersion, TlsCertifi
 use serde::Deserialize;
 use serde_saphyr::Spanned;
 
+use self::entry::Entry;
 use self::group::Group;
 use self::position::Position;
 use crate::bucket::Key;
@@ -79,12 +83,7 @@ pub(crate) async fn run(
         cx.ensure_lease()?;
         let has_backlog = position.check_group(&mut group, &cx.connector.name).await?;
         save(key, &position, &mut saved).await?;
-        let mut entries = if has_backlog { Vec::new() } else { group.read(">").await? };
-        let pending = group.pending().await?;
-        if pending.count != entries.len() || pending.oldest != entries.first().map(|entry| entry.id) {
-            entries = if pending.has_other_consumers { group.claim_all().await? } else { Vec::new() };
-            entries.extend(group.read("0").await?);
-        }
+        let entries = next_batch(&position, &mut group, has_backlog).await?;
         position.pass(&entries, group.stream_state().await?.as_ref())?;
         let messages = entries
             .iter()
@@ -92,18 +91,43 @@ pub(crate) async fn run(
             .map(|(entry, index)| entry.message(index, &position.history, spec, mapping));
         let mut batch = Batch::new(messages.collect());
         let ((), mut stored) = tokio::try_join!(save(key, &position, &mut saved), writer.store(&mut batch))?;
-        while let Some(next_messages) = stored {
-            for (_, index) in next_messages {
-                group.acknowledge(&entries[..index as usize]).await?;
+        let mut settled = 0;
+        while settled < entries.len() {
+            let next = stored.iter().flatten().next().map_or(entries.len(), |(_, index)| *index as usize);
+            if next > settled {
+                position.settle(entries[next - 1].id);
+                save(key, &position, &mut saved).await?;
+                group.acknowledge(&entries[settled..next]).await?;
+                settled = next;
             }
             stored = writer.store(&mut batch).await?;
-        }
-        if !entries.is_empty() {
-            group.acknowledge(&entries).await?;
         }
         cx.status.running();
     }
     Ok(())
+}
+
+/// The oldest entries that are not known to be stored, in order.
+async fn next_batch(
+    position: &Position,
+    group: &mut Group<'_>,
+    has_backlog: bool,
+) -> anyhow::Result<Vec<Entry>> {
+    let new = if has_backlog { Vec::new() } else { group.read_new().await? };
+    let mut ids = group.oldest_pending().await?;
+    ids.extend(&position.unstored);
+    ids.sort_unstable();
+    ids.dedup();
+    let (entries, unproved) = if ids.iter().eq(new.iter().map(|entry| &entry.id)) {
+        // The entries of one read are consecutive.
+        (new, ids.first().map(|first| first.previous()))
+    } else {
+        (group.entries(&ids).await?, ids.last().copied())
+    };
+    if let Some(last) = unproved {
+        position.check_sequence(group, &ids, last).await?;
+    }
+    Ok(entries)
 }
 
 /// Only a connector without a position creates its group unasked.

@@ -12,7 +12,7 @@ use crate::mapping::{Mapping, Message, Record};
 
 pub(super) struct Entry {
     pub(super) id: EntryId,
-    /// Names and values. There are none if the entry was deleted while it was pending.
+    /// Names and values. There are none if the entry was deleted after it was read.
     pub(super) fields: Vec<(Bytes, Bytes)>,
 }
 

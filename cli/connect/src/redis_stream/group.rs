@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, Cmd, Value};
@@ -11,7 +11,7 @@ use redis::{AsyncConnectionConfig, Cmd, Value};
 use super::Spec;
 use super::entry::{Entry, EntryId};
 
-/// All instances are the same consumer, so a successor has its predecessor's pending entries.
+/// All instances are the same consumer, so that none is left behind in the group.
 const CONSUMER: &str = "levee-connect";
 const BATCH_ENTRIES_MAX: usize = 512;
 const BLOCK_MS: u64 = 500;
@@ -33,16 +33,7 @@ pub(super) struct StreamState {
     pub(super) added: u64,
     pub(super) length: u64,
     pub(super) first: Option<EntryId>,
-    pub(super) last_generated: EntryId,
-    /// The newest entry that `XDEL` has deleted.
-    pub(super) max_deleted: EntryId,
-}
-
-/// The entries that the group has delivered and that are not acknowledged.
-pub(super) struct Pending {
-    pub(super) count: usize,
-    pub(super) oldest: Option<EntryId>,
-    pub(super) has_other_consumers: bool,
+    pub(super) last: Option<EntryId>,
 }
 
 impl<'a> Group<'a> {
@@ -53,7 +44,28 @@ impl<'a> Group<'a> {
         let client = spec.client()?;
         let connection =
             client.get_multiplexed_async_connection_with_config(&config).await.context("connect to Redis")?;
-        Ok(Self { connection, key: &spec.key, name })
+        let mut group = Self { connection, key: &spec.key, name };
+        group.check_role().await?;
+        Ok(group)
+    }
+
+    /// A replica lags, so its group would seem to have gone back. `HELLO` needs no permission.
+    async fn check_role(&mut self) -> anyhow::Result<()> {
+        let mut fields = match redis::cmd("HELLO").query_async(&mut self.connection).await {
+            // Some proxies do not know the command. Any other refusal recurs with the next one.
+            Err(error) if error.code().is_some() => return Ok(()),
+            hello => Fields::parse(array(hello.context("read from Redis")?)?)?,
+        };
+        let mut is = |name, value: &str| bytes(fields.take(name)).is_ok_and(|found| found == value);
+        ensure!(
+            !is("mode", "sentinel"),
+            "the server is a Redis Sentinel; use an address that leads to the primary"
+        );
+        ensure!(
+            !is("role", "replica"),
+            "the Redis server is a replica; use an address that leads to the primary"
+        );
+        Ok(())
     }
 
     /// Creates the group if it is missing. Redis refuses the command at its `maxmemory`, even if the group exists.
@@ -107,21 +119,37 @@ impl<'a> Group<'a> {
         Ok(Some(StreamState {
             added,
             length: number(&fields.take("length"))?,
-            first: array(fields.take("first-entry"))?.into_iter().next().map(id).transpose()?,
-            last_generated: id(fields.take("last-generated-id"))?,
-            max_deleted: id(fields.take("max-deleted-entry-id"))?,
+            first: leading_id(fields.take("first-entry"))?,
+            last: leading_id(fields.take("last-entry"))?,
         }))
     }
 
-    /// The first entry of a range, whose start excludes its id if it begins with a parenthesis.
-    pub(super) async fn first_between(
+    /// The first entries after an id, up to another.
+    pub(super) async fn between(
         &mut self,
-        start: &str,
+        after: EntryId,
         last: EntryId,
-    ) -> anyhow::Result<Option<Entry>> {
+        count: usize,
+    ) -> anyhow::Result<Vec<Entry>> {
         let mut range = redis::cmd("XRANGE");
-        range.arg(self.key).arg(start).arg(last.to_string()).arg("COUNT").arg(1);
-        self.query(&range).await?.pop().map(entry).transpose()
+        range.arg(self.key).arg(format!("({after}")).arg(last.to_string()).arg("COUNT").arg(count);
+        self.query(&range).await?.into_iter().map(entry).collect()
+    }
+
+    /// An entry for each id. It has no fields if it no longer exists.
+    pub(super) async fn entries(&mut self, ids: &[EntryId]) -> anyhow::Result<Vec<Entry>> {
+        if ids.is_empty() {
+            return Ok(Vec::new());
+        }
+        let mut ranges = redis::pipe();
+        for id in ids {
+            ranges.cmd("XRANGE").arg(self.key).arg(id.to_string()).arg(id.to_string());
+        }
+        let ranges: Vec<Value> = ranges.query_async(&mut self.connection).await.context("read from Redis")?;
+        let found = |(id, range): (&EntryId, Value)| {
+            array(range)?.pop().map_or_else(|| Ok(Entry { id: *id, fields: Vec::new() }), entry)
+        };
+        ids.iter().zip(ranges).map(found).collect()
     }
 
     pub(super) async fn is_pending(&mut self, id: EntryId) -> anyhow::Result<bool> {
@@ -130,49 +158,21 @@ impl<'a> Group<'a> {
         Ok(!self.query(&range).await?.is_empty())
     }
 
-    /// New entries for `>`, or this consumer's oldest pending ones for `0`.
-    pub(super) async fn read(&mut self, from: &str) -> anyhow::Result<Vec<Entry>> {
+    /// Entries that the group has not delivered yet. It waits a while for the first.
+    pub(super) async fn read_new(&mut self) -> anyhow::Result<Vec<Entry>> {
         let mut read = redis::cmd("XREADGROUP");
         read.arg("GROUP").arg(&self.name).arg(CONSUMER).arg("COUNT").arg(BATCH_ENTRIES_MAX);
-        read.arg("BLOCK").arg(BLOCK_MS).arg("STREAMS").arg(self.key).arg(from);
+        read.arg("BLOCK").arg(BLOCK_MS).arg("STREAMS").arg(self.key).arg(">");
         let Some(stream) = self.query(&read).await?.pop() else { return Ok(Vec::new()) };
         let entries = array(array(stream)?.pop().unwrap_or(Value::Nil))?;
         entries.into_iter().map(entry).collect()
     }
 
-    pub(super) async fn pending(&mut self) -> anyhow::Result<Pending> {
-        let mut summary = redis::cmd("XPENDING");
-        summary.arg(self.key).arg(&self.name);
-        let Ok([Value::Int(count), oldest, _, consumers]) =
-            <[Value; 4]>::try_from(self.query(&summary).await?)
-        else {
-            bail!("Redis sent an unexpected response to XPENDING");
-        };
-        let mut has_other_consumers = false;
-        for consumer in array(consumers)? {
-            let name = array(consumer)?.into_iter().next().map(bytes).transpose()?;
-            has_other_consumers |= name.as_deref() != Some(CONSUMER.as_bytes());
-        }
-        let oldest = if count > 0 { Some(id(oldest)?) } else { None };
-        Ok(Pending { count: count.try_into()?, oldest, has_other_consumers })
-    }
-
-    /// Takes over the pending entries of other consumers. Returns those that no longer exist, which Redis drops instead.
-    pub(super) async fn claim_all(&mut self) -> anyhow::Result<Vec<Entry>> {
-        let (mut cursor, mut deleted) = (EntryId::default(), Vec::new());
-        loop {
-            let mut claim = redis::cmd("XAUTOCLAIM");
-            claim.arg(self.key).arg(&self.name).arg(CONSUMER).arg(0).arg(cursor.to_string());
-            claim.arg("COUNT").arg(BATCH_ENTRIES_MAX).arg("JUSTID");
-            let mut response = self.query(&claim).await?.into_iter();
-            cursor = id(response.next().unwrap_or(Value::Nil))?;
-            for gone in array(response.nth(1).unwrap_or(Value::Nil))? {
-                deleted.push(Entry { id: id(gone)?, fields: Vec::new() });
-            }
-            if cursor == EntryId::default() {
-                return Ok(deleted);
-            }
-        }
+    /// A batch of the entries that any consumer has read and not acknowledged. Claiming them would drop the deleted ones.
+    pub(super) async fn oldest_pending(&mut self) -> anyhow::Result<Vec<EntryId>> {
+        let mut range = redis::cmd("XPENDING");
+        range.arg(self.key).arg(&self.name).arg("-").arg("+").arg(BATCH_ENTRIES_MAX);
+        self.query(&range).await?.into_iter().filter_map(|pending| leading_id(pending).transpose()).collect()
     }
 
     pub(super) async fn acknowledge(&mut self, entries: &[Entry]) -> anyhow::Result<()> {
@@ -214,6 +214,11 @@ fn entry(value: Value) -> anyhow::Result<Entry> {
         fields.push((bytes(name)?, bytes(value)?));
     }
     Ok(Entry { id, fields })
+}
+
+/// The id with which an array begins, unless it is empty.
+fn leading_id(value: Value) -> anyhow::Result<Option<EntryId>> {
+    array(value)?.into_iter().next().map(id).transpose()
 }
 
 fn array(value: Value) -> anyhow::Result<Vec<Value>> {

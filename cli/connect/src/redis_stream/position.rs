@@ -2,6 +2,7 @@
 
 use std::cmp::Ordering;
 
+use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
 
 use super::entry::{Entry, EntryId};
@@ -20,7 +21,10 @@ pub(super) struct Position {
     checksum: Option<u32>,
     /// The entries up to this one are stored.
     stored: EntryId,
-    /// How many entries were ever added up to `read`, if that is known.
+    /// The entries of the last batch that are not stored yet, in order.
+    #[serde(default)]
+    pub(super) unstored: Vec<EntryId>,
+    /// How many of the entries that were ever added have been read or are accepted as lost, if that is known.
     count: Option<u64>,
     /// After an accepted gap: the group must first be created at `read`, or moved there.
     pub(super) must_set_group: bool,
@@ -44,7 +48,7 @@ impl Position {
         Ok(())
     }
 
-    /// Compares the group with what was read. Returns whether it has pending entries.
+    /// Compares the group with what was read. Returns whether any entries were read and may not be stored.
     pub(super) async fn check_group(
         &mut self,
         group: &mut Group<'_>,
@@ -53,10 +57,11 @@ impl Position {
         let Some(GroupState { last_delivered, has_pending }) = group.state().await? else {
             return Err(self.lost(group).await?.into());
         };
+        let has_backlog = has_pending || !self.unstored.is_empty();
         match last_delivered.cmp(&self.read) {
             Ordering::Equal => {}
-            // Pending entries were read before the group went back, so they keep their message ids.
-            Ordering::Less if has_pending => {}
+            // The backlog was read before the group went back, so it keeps its message ids.
+            Ordering::Less if has_backlog => {}
             Ordering::Less if self.is_intact(group).await? => *self = self.at(last_delivered),
             Ordering::Less if last_delivered == EntryId::default() => {
                 return Err(self.lost(group).await?.into());
@@ -68,37 +73,61 @@ impl Position {
                     "connector {connector}: Redis was reset to an earlier state, so message ids now end with {suffix}"
                 );
             }
-            Ordering::Greater => {
-                if let Some(next) = group.first_between(&format!("({}", self.read), last_delivered).await?
-                    && !group.is_pending(next.id).await?
-                {
-                    let (name, read) = (&self.group, self.read);
-                    let reason = format!(
-                        "Redis group {name} was moved, created again or read by another client, and would skip the entries \
-                         after {read}, unless XGROUP SETID moves it back"
-                    );
-                    let resume = Self { history: History::another(), ..self.at(last_delivered) };
-                    return Err(Gap::new(reason, "continue where the group is", &resume).into());
-                }
-            }
+            // The batches up to this entry check those before it.
+            Ordering::Greater if group.is_pending(last_delivered).await? => {}
+            Ordering::Greater => return Err(self.moved(last_delivered).into()),
         }
-        Ok(has_pending)
+        Ok(has_backlog)
+    }
+
+    /// Checks that a batch with these ids has all unread entries up to `last`.
+    pub(super) async fn check_sequence(
+        &self,
+        group: &mut Group<'_>,
+        ids: &[EntryId],
+        last: EntryId,
+    ) -> anyhow::Result<()> {
+        if last <= self.read {
+            return Ok(());
+        }
+        let entries = group.between(self.read, last, ids.len() + 1).await?;
+        if entries.iter().all(|entry| ids.binary_search(&entry.id).is_ok()) {
+            return Ok(());
+        }
+        let state = group.state().await?.context("the Redis consumer group was deleted")?;
+        Err(self.moved(state.last_delivered).into())
+    }
+
+    fn moved(&self, last_delivered: EntryId) -> Gap {
+        let (name, read) = (&self.group, self.read);
+        let reason = format!(
+            "Redis group {name} was moved, created again or read by another client, or its consumer was deleted, and would \
+             skip the entries after {read}, unless XGROUP SETID moves it back"
+        );
+        let resume = Self { history: History::another(), ..self.at(last_delivered) };
+        Gap::new(reason, "continue where the group is", &resume)
     }
 
     /// Whether the stream still has the entry that was read last.
     async fn is_intact(&self, group: &mut Group<'_>) -> anyhow::Result<bool> {
-        let entry = group.first_between(&self.read.to_string(), self.read).await?;
-        Ok(entry.is_some_and(|entry| Some(entry.checksum()) == self.checksum))
+        let entry = group.entries(&[self.read]).await?.pop();
+        Ok(entry.is_some_and(|entry| !entry.fields.is_empty() && Some(entry.checksum()) == self.checksum))
     }
 
     async fn lost(&self, group: &mut Group<'_>) -> anyhow::Result<Gap> {
         let Self { key, group: name, .. } = self;
         Ok(if self.is_intact(group).await? {
-            let resume = Self { must_set_group: true, ..self.at(self.stored) };
-            Gap::new(format!("Redis group {name} was deleted"), "create it again at its last batch", &resume)
+            let last = self.unstored.last().copied().unwrap_or(self.stored);
+            let resume = if last == self.read { self.clone() } else { self.at(last) };
+            let resume = Self { must_set_group: true, ..resume };
+            Gap::new(format!("Redis group {name} was deleted"), "create it again where it was", &resume)
         } else {
-            let resume =
-                Self { must_set_group: true, history: History::another(), ..self.at(EntryId::default()) };
+            let resume = Self {
+                must_set_group: true,
+                history: History::another(),
+                unstored: Vec::new(),
+                ..self.at(EntryId::default())
+            };
             let reason =
                 format!("Redis has lost key {key} or its group {name}, and unread entries, if any, with it");
             Gap::new(reason, "read the stream from its beginning", &resume)
@@ -107,34 +136,44 @@ impl Position {
 
     /// Moves past a batch. `stream` is the state after the batch was read; Redis 6 has none.
     pub(super) fn pass(&mut self, entries: &[Entry], stream: Option<&StreamState>) -> Result<(), Gap> {
-        let read = self.read;
-        let new = || entries.iter().filter(move |entry| entry.id > read);
-        // `XDEL` of an unread entry is deliberate, and spoils the count.
-        let countable = stream.filter(|stream| stream.max_deleted <= read);
-        let mut count = countable.and(self.count);
-        if let Some(stream) = countable
-            && stream.first.is_none_or(|first| first > read)
-        {
-            let trimmed_since =
-                new().filter(|entry| stream.first.is_none_or(|first| entry.id < first)).count();
-            let gone = stream.added.saturating_sub(stream.length + trimmed_since as u64);
-            if let Some(lost @ 1..) = count.map(|count| gone.saturating_sub(count)) {
-                let reason =
-                    format!("Redis trimmed {lost} entries of key {} before they were read", self.key);
+        let new = &entries[entries.partition_point(|entry| entry.id <= self.read)..];
+        let mut count = stream.and(self.count);
+        if let Some(passed) = stream.and_then(|stream| self.passed(new, stream)) {
+            if let Some(lost @ 1..) = count.map(|count| passed.saturating_sub(count)) {
+                let reason = format!(
+                    "Redis deleted or trimmed {lost} entries of key {} before they were read",
+                    self.key
+                );
                 return Err(Gap::expiry(reason, &Self { count: None, ..self.clone() }));
             }
-            count = Some(gone);
+            count = Some(passed);
         }
-        self.count = count.map(|count| count + new().count() as u64);
-        if let Some(oldest) = entries.iter().map(|entry| entry.id).min() {
-            self.stored = oldest.previous();
+        self.count = count.map(|count| count + new.len() as u64);
+        self.unstored = entries.iter().map(|entry| entry.id).collect();
+        if let Some(oldest) = entries.first() {
+            self.stored = oldest.id.previous();
         }
-        if let Some(newest) = new().max_by_key(|entry| entry.id) {
+        if let Some(newest) = new.last() {
             (self.read, self.checksum) = (newest.id, Some(newest.checksum()));
         }
-        if let Some(stream) = stream.filter(|stream| stream.last_generated == self.read) {
-            self.count = Some(stream.added);
-        }
         Ok(())
+    }
+
+    /// The number of entries that are neither among the new ones nor still to be read. Redis's counts give it only if the stream
+    /// has no entry after the new ones, or none before them.
+    fn passed(&self, new: &[Entry], stream: &StreamState) -> Option<u64> {
+        let newest = new.last().map_or(self.read, |entry| entry.id);
+        if stream.last.is_none_or(|last| last <= newest) {
+            return Some(stream.added.saturating_sub(new.len() as u64));
+        }
+        let first = stream.first.filter(|first| *first > self.read)?;
+        let removed = new.iter().filter(|entry| entry.id < first || entry.fields.is_empty()).count();
+        Some(stream.added.saturating_sub(stream.length + removed as u64))
+    }
+
+    /// Notes that the batch is stored up to this entry.
+    pub(super) fn settle(&mut self, last: EntryId) {
+        self.unstored.retain(|id| *id > last);
+        self.stored = last;
     }
 }
