@@ -376,6 +376,11 @@ impl Storage {
         self.engine.disk_usage()
     }
 
+    /// The name of the store's file system, if it does not overwrite in place. Erased bytes may then stay on the disk.
+    pub fn copy_on_write(&self) -> Result<Option<&'static str>, Error> {
+        self.engine.rocks().map_or(Ok(None), RocksEngine::copy_on_write)
+    }
+
     /// Bytes written since the store was opened.
     #[must_use]
     pub fn written_bytes(&self) -> u64 {

@@ -364,6 +364,7 @@ api_errors! {
     60060 409 import_parts_missing(offset) "the parts of the update before offset {offset} are missing; send it again" => IMPORT_PARTS_MISSING;
     60075 500 messages_lost(reason) "{reason}" => MESSAGES_LOST;
     60076 409 skip_refused(reason) "{reason}";
+    60077 400 erasure_refused(reason) "{reason}";
     60080 400 scrub_refused(reason) "{reason}";
     60090 409 recovery_refused(reason) "{reason}";
     60100 409 tier_adoption_refused(reason) "{reason}";

@@ -32,6 +32,7 @@
 //! | [`site`] | standbys, promotion and rejoin between sites |
 //! | [`consumer_conflict`] | consumers that a promotion can not keep as they are |
 //! | [`backup`], `removal_log` | what `levee backup` reads and restores; the purges and deletes that it repeats |
+//! | [`erasure`] | what `levee erase` requests, and a stream's list of its erasures |
 //! | [`lanes`] | the largest lanes of a consumer, and why it waits |
 //! | [`leader_tags`] | a stream's preference for the servers that lead it |
 //! | [`rebalance`] | plans and moves that even out the servers' replicas |
@@ -64,6 +65,7 @@ pub mod dry_run;
 pub mod duration_text;
 pub mod endpoints;
 pub mod envelope;
+pub mod erasure;
 pub(crate) mod error;
 pub mod fast_batch;
 pub mod fsync;

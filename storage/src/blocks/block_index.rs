@@ -471,6 +471,16 @@ impl Index {
         dead.filter(|dead| (dead.first_seq..dead.next_seq).contains(&seq)).map(|dead| dead.to_index).max()
     }
 
+    /// The generation of the checkpoint that makes all blocks droppable which are dead now.
+    pub(crate) fn checkpoint_of_dead(&self) -> u64 {
+        self.generation + u64::from(!self.newly_dead.is_empty())
+    }
+
+    /// Whether the checkpoints up to a generation are written.
+    pub(crate) fn is_written(&self, generation: u64) -> bool {
+        generation <= self.generation && self.in_flight.iter().all(|part| part.generation > generation)
+    }
+
     /// Whether a relocated record was removed, and the next checkpoint deletes its row.
     pub(crate) fn is_relocated_removed(&self, seq: u64) -> bool {
         self.relocated_removed.iter().any(|range| range.contains(&seq))

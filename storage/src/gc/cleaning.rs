@@ -69,6 +69,7 @@ impl MessageStore {
             self.relocate_mostly_dead(purged_index, &mut report)?;
             self.index.write().raise_floors(self.storage.engine())?;
             self.carry_out_erasures(purged_index, &mut report)?;
+            self.carry_out_bulk_erasures(purged_index, &mut report)?;
         }
         metrics::cleaned(report.cleaned_blocks, report.relocated_records);
         if report.cleaned_blocks > 0 || report.more {

@@ -66,7 +66,7 @@ impl MessageStore {
         let (space, erasures): (Keyspace, Vec<Erasure>) = {
             let index = self.index.read();
             let is_purged = |erasure: &Erasure| erasure.block.is_none_or(|block| block <= purged_index);
-            (index.space, index.erasures.pending().filter(is_purged).collect())
+            (index.space, index.erasures.pending().filter(|one| !one.is_bulk() && is_purged(one)).collect())
         };
         if erasures.is_empty() {
             return Ok(());
@@ -94,13 +94,14 @@ impl MessageStore {
                 finished.push(erasure.seq);
             }
         }
-        self.request_wipes(space, &finished);
+        self.request_wipes(space, &finished)?;
         failure
     }
 
-    fn request_wipes(&self, space: Keyspace, seqs: &[u64]) {
+    /// Replaces erasures with wipe requests.
+    pub(super) fn request_wipes(&self, space: Keyspace, seqs: &[u64]) -> Result<(), Error> {
         if seqs.is_empty() {
-            return;
+            return Ok(());
         }
         let (mut requests, mut batch) = (WriteSet::default(), Batch::new());
         batch.require_space(space);
@@ -111,10 +112,13 @@ impl MessageStore {
         // In this order, a crash in between only repeats the requests.
         self.storage.push(None, Work::Moves(requests));
         self.storage.submit(batch, Durability::Ordered, Box::new(|_| {}));
+        // `is_erasing` must find either the erasure or its request.
+        self.storage.caught_up()?;
         let mut index = self.index.write();
         if index.space == space {
             seqs.iter().for_each(|seq| index.erasures.finish(*seq));
         }
+        Ok(())
     }
 }
 

@@ -1,5 +1,6 @@
 //! Garbage collection: drops dead blocks, relocates the live records of mostly dead ones, and reclaims their space.
 
+pub(crate) mod bulk_erasure;
 pub(crate) mod cleaning;
 pub(crate) mod erasure;
 pub(crate) mod group_filter;

@@ -6,13 +6,15 @@
 //! ```
 //!
 //! A request covers all deleted blocks of its group. Of the relocated records, it covers this sequence and
-//! all other generations of the group. Sequence 0 stands for a replica that was replaced or removed.
+//! all other generations of the group. Sequence 0 stands for a replica that was replaced or removed. The number of a
+//! bulk erasure stands for all sequences.
 
 use std::collections::BTreeMap;
 
 use levee_protocol::ids::GroupId;
 use levee_protocol::reader::ByteReader;
 
+use crate::blocks::erasures::BULK_FROM;
 use crate::checksummed::append_checksum;
 use crate::engine::keys::{self, KeyRange, Keyspace, Table};
 use crate::engine::{Scan, View, WriteSet};
@@ -28,6 +30,19 @@ const REQUESTS_MAX: usize = 1 << 20;
 /// Adds a request. It must not be written before the deletions that it is meant to cover.
 pub(crate) fn request(set: &mut WriteSet, space: Keyspace, seq: u64) {
     set.put(Table::Node, [PREFIX, &space.numbered(seq)].concat(), append_checksum(Vec::new()));
+}
+
+/// Whether a request waits that is for more than single messages of this group.
+pub(crate) fn has_whole(view: &dyn View, group: GroupId) -> Result<bool, Error> {
+    let KeyRange { from, to } = keys::group_range(group);
+    let range = KeyRange { from: [PREFIX, &from].concat(), to: [PREFIX, &to].concat() };
+    let mut cursor = view.scan(Table::Node, &range, Scan::Forward);
+    while let Some((key, _)) = cursor.next()? {
+        if decode(key).is_some_and(|(_, seq)| !(1..BULK_FROM).contains(&seq)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// The requests that one pass serves.
@@ -64,6 +79,7 @@ impl WipeRequests {
         }
         let ranges = spans.into_iter().flat_map(|(space, (first, last))| {
             let (group, own) = (keys::group_range(space.group), space.range());
+            let first = if last >= BULK_FROM { 0 } else { first };
             [
                 KeyRange { from: group.from, to: own.from },
                 KeyRange { from: space.numbered(first), to: space.numbered(last.saturating_add(1)) },

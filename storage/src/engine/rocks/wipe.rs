@@ -20,6 +20,15 @@ use crate::values::{LiveRanges, Usage};
 /// The interval between checks for an export or for the backlog of inline blocks to end.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+/// The file systems that write a changed block to another place, by their number in `statfs(2)`.
+const COPY_ON_WRITE: [(u32, &str); 5] = [
+    (0x9123_683e, "btrfs"),
+    (0x2fc1_2fc1, "ZFS"),
+    (0xca45_1a4e, "bcachefs"),
+    (0xf2f5_2010, "F2FS"),
+    (0x3434, "NILFS"),
+];
+
 /// What one wipe leaves for the next.
 #[derive(Default)]
 pub(super) struct Wipes {
@@ -30,6 +39,11 @@ pub(super) struct Wipes {
 }
 
 impl RocksEngine {
+    pub(crate) fn copy_on_write(&self) -> Result<Option<&'static str>, Error> {
+        let disk = rustix::fs::statfs(&self.dir).map_err(|error| Error::Engine(error.to_string()))?;
+        Ok(COPY_ON_WRITE.iter().find(|(number, _)| *number == disk.f_type as u32).map(|(_, name)| *name))
+    }
+
     /// This need not survive a restart, after which a wipe spares nothing that the earlier process wrote.
     pub(crate) fn include_in_next_wipe(&self, groups: GroupFilter) {
         let mut included = self.wipes.included.lock();
