@@ -29,6 +29,7 @@ pub use self::lineage::{Lineage, Promotion};
 pub use self::runs::Runs;
 pub use self::sweep::Sweep;
 pub use self::transactions::{TransactionSummary, TransactionTable};
+use crate::api::erasure::ErasureList;
 use crate::api::schedule::ScheduleMark;
 use crate::api::{ApiError, StreamConfig};
 use crate::archive::consumer::ArchivedConsumer;
@@ -92,6 +93,9 @@ pub struct StandbyPosition {
     /// Whether it applies [`Cut::sweeps`], which needs feature level 8. Otherwise its feed waits for their end.
     #[prost(bool, tag = "18")]
     pub takes_sweeps: bool,
+    /// The id of its newest erasure, or 0. Absent unless it applies [`Changes::erased`], which needs feature level 8.
+    #[prost(fixed64, optional, tag = "19")]
+    pub newest_erasure: Option<u64>,
 }
 
 impl StandbyPosition {
@@ -242,6 +246,9 @@ pub struct Changes {
     /// From a restore: the id of the last message, which may be removed. Feature level 4.
     #[prost(string, optional, tag = "12")]
     pub last_msg_id: Option<String>,
+    /// Erasures whose messages the standby has removed. With `dropped`, it may have missed earlier ones. Feature level 8.
+    #[prost(message, optional, boxed, tag = "19")]
+    pub erased: Option<Box<ErasureList>>,
 }
 
 /// How far an origin has got with one of the streams that it sources.

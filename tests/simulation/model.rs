@@ -252,6 +252,7 @@ impl Model {
             StreamCommand::SkipUnsynced { .. } => {
                 Err("a gap in a stream that syncs every message".to_owned())
             }
+            StreamCommand::Erase { .. } => Err("an erasure that no operator requested".to_owned()),
             StreamCommand::SkipLost { .. } => Err("a skip that no operator requested".to_owned()),
             // A restored stream has no model.
             StreamCommand::RestoreBegin { .. }

@@ -163,8 +163,8 @@ pub struct BaseRange {
     pub messages: u64,
 }
 
-/// A part of a cut. The fields come in the order of their tags, and each may continue on further pages. Tag 8 is taken by the
-/// stream's log of removals.
+/// A part of a cut. The fields come in the order of their tags, and each may continue on further pages. Tags 8 and 9 are taken
+/// by the stream's log of removals and its list of erasures.
 #[derive(Clone, PartialEq, Message)]
 pub struct Page {
     /// On page 0.

@@ -16,9 +16,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::api::{ConsumerCreateAction, PurgeRequest, SpanState};
-use crate::command::StreamCommand;
 use crate::command::progress::Progress;
 use crate::command::tier::TierBody;
+use crate::command::{Erase, StreamCommand};
 use crate::feature_level::FeatureLevel;
 use crate::feed::Runs;
 use crate::ids::{ConsumerName, GroupId, Seq};
@@ -47,6 +47,7 @@ mod number {
     pub(super) const SITE: u8 = 65;
     pub(super) const ERASE_MESSAGE: u8 = 70;
     pub(super) const SKIP_LOST: u8 = 71;
+    pub(super) const ERASE: u8 = 72;
     pub(super) const TIER: u8 = 75;
     pub(super) const UNCONFIRMED_COPIES: u8 = 80;
     pub(super) const COMPACT: u8 = 81;
@@ -108,6 +109,9 @@ impl StreamCommand {
             }
             Self::EraseMessage { now, seq } => {
                 framed(number::ERASE_MESSAGE, &DeleteMessageBody { now: now.0, seq: seq.0 })
+            }
+            Self::Erase { now, erase } => {
+                framed(number::ERASE, &EraseBody { now: now.0, erase: (**erase).clone() })
             }
             Self::SkipLost { now, ranges } => {
                 let bounds = ranges.iter().flat_map(|(first, last)| [first.0, last.0]).collect();
@@ -223,6 +227,10 @@ impl StreamCommand {
             number::ERASE_MESSAGE => {
                 let DeleteMessageBody { now, seq } = message(body)?;
                 Ok(Self::EraseMessage { now: Timestamp(now), seq: Seq(seq) })
+            }
+            number::ERASE => {
+                let EraseBody { now, erase } = message(body)?;
+                Ok(Self::Erase { now: Timestamp(now), erase: Box::new(erase) })
             }
             number::SKIP_LOST => {
                 let SkipLostBody { now, bounds } = message(body)?;
@@ -451,6 +459,14 @@ struct SkipUnsyncedBody {
     now: i64,
     #[prost(uint64, tag = "2")]
     messages_max: u64,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct EraseBody {
+    #[prost(sfixed64, tag = "1")]
+    now: i64,
+    #[prost(message, required, tag = "2")]
+    erase: Erase,
 }
 
 #[derive(Clone, PartialEq, Message)]

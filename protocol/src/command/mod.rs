@@ -14,4 +14,4 @@ pub use codec::{Encoded, Undecodable};
 pub use meta::MetaCommand;
 pub use origin::OriginClaim;
 pub use progress::{ConsumerProgress, Progress};
-pub use stream::StreamCommand;
+pub use stream::{Erase, StreamCommand};

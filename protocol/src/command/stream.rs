@@ -1,6 +1,7 @@
 //! Commands of a stream's group. All but `RaiseLevel` carry the leader's time; apply clamps it to be
 //! non-decreasing.
 
+use crate::api::erasure::Selection;
 use crate::api::{ConsumerConfig, ConsumerCreateAction, PurgeRequest, SpanState, StreamConfig};
 use crate::archive::consumer::ArchivedConsumer;
 use crate::command::progress::Progress;
@@ -51,6 +52,13 @@ pub enum StreamCommand {
         now: Timestamp,
         /// The message.
         seq: Seq,
+    },
+    /// Remove many messages, and overwrite their bytes on every replica, also if they were removed earlier. Feature level 8.
+    Erase {
+        /// The leader's time.
+        now: Timestamp,
+        /// The messages.
+        erase: Box<Erase>,
     },
     /// Remove messages without reading them, because no replica has a good copy. Feature level 2.
     SkipLost {
@@ -230,6 +238,23 @@ pub enum StreamCommand {
     },
 }
 
+/// See [`StreamCommand::Erase`]. Tags are persisted.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Erase {
+    /// The [`Erasure::id`](crate::api::erasure::Erasure::id).
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    /// The messages.
+    #[prost(message, required, tag = "2")]
+    pub selection: Selection,
+    /// If their contents select them, which no rule can read in the tier: how far the leader has searched the stream.
+    #[prost(uint64, tag = "3")]
+    pub last: u64,
+    /// The messages that it has found.
+    #[prost(message, required, tag = "4")]
+    pub runs: Runs,
+}
+
 impl StreamCommand {
     /// The leader's time when it proposed this.
     #[must_use]
@@ -242,6 +267,7 @@ impl StreamCommand {
             | Self::Purge { now, .. }
             | Self::DeleteMessage { now, .. }
             | Self::EraseMessage { now, .. }
+            | Self::Erase { now, .. }
             | Self::SkipLost { now, .. }
             | Self::Tick { now }
             | Self::CreateConsumer { now, .. }

@@ -292,7 +292,7 @@ fn bytes_of_each_stream_command_are_pinned() {
 
     let commands: Vec<_> = all.into_iter().map(|(command, _)| command).collect();
     assert_each_variant!(commands, StreamCommand:
-        Publish Configure Purge DeleteMessage EraseMessage SkipLost Tick CreateConsumer DeleteConsumer Progress
+        Publish Configure Purge DeleteMessage EraseMessage Erase SkipLost Tick CreateConsumer DeleteConsumer Progress
         PauseConsumer RestoreBegin RestoreConsumer Restore RestoreEnd ResetConsumer RaiseLevel Site Tier
         UnconfirmedCopies Compact CopyConsumer AdvanceConsumer EndTransaction Return RenewLease RequestGap
         SkipUnsynced
@@ -335,6 +335,16 @@ fn plain_commands() -> Vec<(StreamCommand, String)> {
     );
     pinned(&StreamCommand::DeleteMessage { now, seq: Seq(7) }, "120908070605040302011007");
     pinned(&StreamCommand::EraseMessage { now, seq: Seq(7) }, "460908070605040302011007");
+    let selection = crate::api::erasure::Selection {
+        subject: "a".into(),
+        dead_letters_of: "S".into(),
+        is_attempts: true,
+    };
+    let erase = Box::new(Erase { id: 1, selection, last: 9, runs: [(3, 7)].into_iter().collect() });
+    pinned(
+        &StreamCommand::Erase { now, erase },
+        "48090807060504030201121b09010000000000000012080a01611201531801180922040a020304",
+    );
     pinned(&StreamCommand::SkipLost { now, ranges: vec![(Seq(3), Seq(7))] }, "4709080706050403020112020307");
     let copies = StreamCommand::UnconfirmedCopies { now, destination: GroupId(17), from: Seq(3) };
     pinned(&copies, "5009080706050403020110111803");

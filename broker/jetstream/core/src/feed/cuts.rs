@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use levee_protocol::api::erasure::ErasureList;
 use levee_protocol::api::site::Role;
 use levee_protocol::feed::{Changes, Cut, CutState, StandbyPosition, Sweep, TransactionTable, Update};
 
@@ -24,6 +25,10 @@ pub(super) struct Cuts {
     holds_messages: bool,
     /// How many secure deletes the standby has been sent.
     erasures: u64,
+    /// The id of the newest erasure that it has, or gets with `erased`. `None` if it takes none.
+    newest_erasure: Option<u64>,
+    /// Erasures that are sent once it has reached a cut, and so has removed their messages.
+    erased: Option<Box<ErasureList>>,
     /// The last [`Cut::origin_removed`] that was sent.
     removed: u64,
     /// `None` if the cuts have no state.
@@ -107,6 +112,8 @@ impl Cuts {
             target: Target::Open,
             holds_messages: false,
             erasures: position.erasures,
+            newest_erasure: position.newest_erasure,
+            erased: None,
             removed: 0,
             // A standby that is between cuts itself has no state that matches its messages.
             state: (machine.site().role() != Role::Standby).then(SentState::default),
@@ -133,6 +140,20 @@ impl Cuts {
 
     fn lacks_transactions(&self, machine: &StreamMachine) -> bool {
         !self.transactions.are_current(machine)
+    }
+
+    fn lacks_erasures(&self, machine: &StreamMachine) -> bool {
+        self.erased.is_some()
+            || self.newest_erasure.is_some_and(|id| id != machine.carried().erasures.newest())
+    }
+
+    /// Takes the erasures that precede a cut whose removals have all been sent.
+    fn pick_erasures(&mut self, machine: &StreamMachine) {
+        let erasures = machine.carried().erasures;
+        if let Some(id) = self.newest_erasure.filter(|id| *id != erasures.newest() && self.erased.is_none()) {
+            (self.newest_erasure, self.erased) =
+                (Some(erasures.newest()), Some(Box::new(erasures.after(id))));
+        }
     }
 
     /// Whether the cuts carry the positions in the sources.
@@ -165,6 +186,7 @@ impl Cuts {
         self.is_reached()
             && !(self.removals.has_acked(machine) || self.removals.has_removed(machine))
             && !self.lacks_transactions(machine)
+            && !self.lacks_erasures(machine)
     }
 
     /// Whether removals are waiting that did not fit into the last update.
@@ -184,6 +206,7 @@ impl Cuts {
     ) {
         let (from, through) = (update.answer.from, update.answer.through);
         let (ahead, is_reached) = (self.ahead(), self.is_reached());
+        changes.erased = self.erased.take_if(|_| is_reached);
         let mut seq = ahead.as_ref().map_or_else(|| machine.last_seq().0, |(_, last)| *last);
         // An expired message stays on the standby until its delete marker follows, or a promotion writes that marker.
         // The end of a transaction is due at once, because zero-loss mode waits for it.
@@ -202,6 +225,8 @@ impl Cuts {
                 .map(Box::new);
             if self.holds_messages || self.removals.has_removed(machine) {
                 seq = Cut::OPEN;
+            } else if !self.removals.has_acked(machine) {
+                self.pick_erasures(machine);
             }
         }
         // Plain appends lead from one cut to the next implicitly.

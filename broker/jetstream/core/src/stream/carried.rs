@@ -8,6 +8,7 @@ use levee_protocol::api::schedule::ScheduleMark;
 use levee_protocol::feed::RemovedId;
 
 use crate::stream::StreamMachine;
+use crate::stream::erasures::Erasures;
 use crate::stream::messages::Messages;
 use crate::stream::mirror::Sources;
 use crate::stream::publish::dedup::DuplicateWindow;
@@ -21,6 +22,7 @@ pub(crate) struct Carried<'a> {
     pub(crate) sources: &'a Sources,
     pub(crate) last_msg_id: &'a str,
     pub(super) schedule_mark: Option<ScheduleMark>,
+    pub(crate) erasures: &'a Erasures,
     /// Only backups get it.
     pub(super) recent_removals: &'a RecentRemovals,
 }
@@ -36,6 +38,7 @@ impl StreamMachine {
             last_msg_id,
             messages,
             site,
+            erasures,
             recent_removals,
             // Sent as the configuration and the lineage.
             settings: _,
@@ -113,6 +116,7 @@ impl StreamMachine {
             sources,
             last_msg_id,
             schedule_mark: self.schedule_mark(),
+            erasures,
             recent_removals,
         }
     }

@@ -34,6 +34,7 @@ impl StreamMachine {
             + older * LISTED_BYTES
             + self.window.len() * MSG_ID_BYTES
             + self.recent_removals.bytes
+            + self.erasures.list.bytes
             + self.replacements.len() * REPLACEMENT_BYTES
             + self.expiries.count as usize * TTL_BYTES
             + messages.overdue.size().count as usize * OVERDUE_BYTES

@@ -21,6 +21,7 @@ impl StreamMachine {
         messages.transactions.check(messages.last)?;
         self.window.check(self.last_seq(), self.clock)?;
         self.recent_removals.check()?;
+        self.erasures.list.check()?;
         self.site().check_role()?;
         self.site().check_terms()?;
         self.site().check_leases()?;

@@ -27,6 +27,8 @@
 //! | `transactions` | open transactions, their end, and the last stable sequence |
 //! | [`restore`] | restore from an archive |
 //! | `removal_log` | the times of purges and deletes, for a restore to a time |
+//! | `erasures` | `levee erase`, and the list of erasures that standbys and backups get |
+//! | `recent` | the bounded list that those two share |
 //! | [`update`] | which configuration fields may change |
 //! | `losses`, `losses/` | what readers have lost to limits, and as dead letters |
 //! | `footprint` | the memory that the state takes |
@@ -66,6 +68,7 @@ use crate::stream::retention::purge;
 mod carried;
 mod consumers;
 mod earlier_positions;
+mod erasures;
 mod footprint;
 mod gap;
 pub(crate) mod index;
@@ -79,6 +82,7 @@ mod possible_loss;
 pub mod publish;
 mod query;
 mod reads;
+mod recent;
 mod removal_log;
 pub mod restore;
 pub(crate) mod retention;
@@ -178,6 +182,7 @@ pub struct StreamMachine {
     losses: losses::Losses,
     possible_loss: Option<possible_loss::StoredLoss>,
     recent_removals: removal_log::RecentRemovals,
+    erasures: erasures::Erasures,
     /// The stream is being restored from an archive.
     restoring: bool,
     /// The last sequence of the restored archive, or 0 if the stream was not restored.
@@ -238,6 +243,7 @@ impl StreamMachine {
         }
         self.losses.drop_deleted(&outcome.events);
         self.site_mut().note_erasures(command, &mut outcome);
+        self.complete_erasure(&mut outcome);
         self.update_manifest(&mut outcome);
         self.site_mut().record_in_journal(command, &outcome, view);
         debug_assert!(
@@ -340,6 +346,7 @@ impl StreamMachine {
             StreamCommand::DeleteMessage { seq, .. } | StreamCommand::EraseMessage { seq, .. } => {
                 self.delete_message(&settings, *seq, view)
             }
+            StreamCommand::Erase { erase, .. } => self.erase(&settings, log_index, erase, view),
             StreamCommand::SkipLost { ranges, .. } => self.skip_lost(ranges, view),
             StreamCommand::UnconfirmedCopies { destination, from, .. } => {
                 self.unconfirmed_copies.insert(*destination, *from);
@@ -560,13 +567,24 @@ impl StreamMachine {
         if let Some(error) = self.object_purge_refusal(settings, request, &reads)? {
             return Ok(Outcome::reply(Reply::Rejected(error)));
         }
-        let mut removals = Removals::default();
-        let bounds = (self.messages.first, self.messages.last);
-        purge.resolved(self, settings, &reads)?.run(&mut self.messages, &reads, &mut removals)?;
-        self.messages.resolve_bounds(&reads)?;
-        self.log_purge(request, &removals, bounds);
+        let removals = self.run_purge(settings, purge, request, &reads)?;
         let count = removals.count - removals.purged_earlier;
         Ok(Outcome::removed(removals, Reply::Purged(count)))
+    }
+
+    fn run_purge(
+        &mut self,
+        settings: &Settings,
+        purge: Purge,
+        request: &PurgeRequest,
+        reads: &Reads<'_>,
+    ) -> Result<Removals, ReadFailed> {
+        let mut removals = Removals::default();
+        let bounds = (self.messages.first, self.messages.last);
+        purge.resolved(self, settings, reads)?.run(&mut self.messages, reads, &mut removals)?;
+        self.messages.resolve_bounds(reads)?;
+        self.log_purge(request, &removals, bounds);
+        Ok(removals)
     }
 
     fn delete_message(

@@ -1,5 +1,6 @@
 //! The result of a command: message store changes, a reply, and events for the leader.
 
+use levee_protocol::api::erasure::Selection;
 use levee_protocol::api::{ApiError, ConsumerConfig};
 use levee_protocol::command::tier::ObjectId;
 use levee_protocol::ids::{ConsumerName, Seq};
@@ -20,12 +21,14 @@ pub struct Outcome {
     pub events: Vec<Event>,
     /// The removed messages whose bytes the store must overwrite, ascending.
     pub erased: Vec<Seq>,
+    /// The store must also overwrite all selected messages that are removed by now, however long ago.
+    pub overwritten: Vec<Selection>,
 }
 
 impl Outcome {
     /// An outcome with only a reply.
     pub(super) fn reply(reply: Reply) -> Self {
-        Self { changes: Vec::new(), reply, events: Vec::new(), erased: Vec::new() }
+        Self { changes: Vec::new(), reply, events: Vec::new(), erased: Vec::new(), overwritten: Vec::new() }
     }
 
     /// An outcome for an adopted configuration and the removals it caused.

@@ -4,37 +4,27 @@
 //! No rule reads the log. Its sequences follow from replicated state, of which the progress of sweeps is a part, so all replicas
 //! have the same log.
 
-use std::collections::BTreeMap;
-use std::ops::Range;
-
 use levee_protocol::api::PurgeRequest;
 use levee_protocol::api::removal_log::{Removal, RemovalLog};
-use levee_protocol::command::Undecodable;
 use levee_protocol::subject::Filter;
-use prost::Message as _;
 
 use super::StreamMachine;
 use super::messages::Removals;
-use crate::invariants::{Checked, require};
+use super::recent::{ENTRY_BYTES, Entry, Recent};
 use crate::old_rules::Rules;
-use crate::rows::{RowKind, StateRow, number_of_key};
 
-/// Begins the key of an entry's row, which continues with its number. The rows are of the kind `State`. Both are persisted.
-pub(super) const KEY_PREFIX: &[u8] = b"removal";
-/// The oldest entries are dropped beyond this size. Like the next two constants, it is part of the apply rules.
-const BYTES_MAX: usize = 4096 * ENTRY_BYTES;
-/// What an entry counts for, apart from its filter.
-const ENTRY_BYTES: usize = 64;
-/// A longer filter matches no subject.
+/// A longer filter matches no subject. It is part of the apply rules.
 const FILTER_BYTES_MAX: usize = u16::MAX as usize;
 
-/// The latest purges and deletes, by their numbers.
-#[derive(Debug, Default)]
-pub(super) struct RecentRemovals {
-    entries: BTreeMap<u64, Removal>,
-    pub(super) bytes: usize,
-    /// The numbers that have rows.
-    written: Range<u64>,
+/// The latest purges and deletes.
+pub(super) type RecentRemovals = Recent<Removal>;
+
+impl Entry for Removal {
+    const KEY_PREFIX: &'static [u8] = b"removal";
+
+    fn bytes(&self) -> usize {
+        ENTRY_BYTES + self.filter.len()
+    }
 }
 
 impl StreamMachine {
@@ -80,66 +70,10 @@ impl RecentRemovals {
     pub(super) fn to_log(&self) -> RemovalLog {
         RemovalLog { start: self.numbers().start, entries: self.entries.values().cloned().collect() }
     }
-
-    pub(super) fn check(&self) -> Checked {
-        let Range { start, end } = self.numbers();
-        require(end - start == self.entries.len() as u64, "the log of removals has consecutive entries")?;
-        require(self.bytes <= BYTES_MAX, "the log of removals is bounded")
-    }
-
-    pub(super) fn dirty_rows(&mut self, rows: &mut Vec<StateRow>) {
-        let numbers = self.numbers();
-        let written = std::mem::replace(&mut self.written, numbers.clone());
-        let dropped = written.start..written.end.min(numbers.start);
-        rows.extend(dropped.map(|number| StateRow::delete(RowKind::State, &key(number))));
-        rows.extend(self.entries.range(written.end..).map(row));
-    }
-
-    pub(super) fn all_rows(&self, rows: &mut Vec<StateRow>) {
-        rows.extend(self.entries.iter().map(row));
-    }
-
-    pub(super) fn load_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), Undecodable> {
-        let number = number_of_key(RowKind::State, key.strip_prefix(KEY_PREFIX).unwrap_or_default())?;
-        let removal =
-            Removal::decode(value).map_err(|error| Undecodable(format!("row of a removal: {error}")))?;
-        self.bytes += bytes_of(&removal);
-        self.entries.insert(number, removal);
-        self.written = self.numbers();
-        Ok(())
-    }
-
-    /// The newest entry always fits, so the numbers never begin again.
-    fn push(&mut self, removal: Removal) {
-        self.bytes += bytes_of(&removal);
-        self.entries.insert(self.numbers().end, removal);
-        while self.bytes > BYTES_MAX
-            && let Some((_, oldest)) = self.entries.pop_first()
-        {
-            self.bytes -= bytes_of(&oldest);
-        }
-    }
-
-    fn numbers(&self) -> Range<u64> {
-        let ends = self.entries.keys().next().zip(self.entries.keys().next_back());
-        ends.map_or(0..0, |(first, last)| *first..last + 1)
-    }
 }
 
 fn may_match(filter: &str) -> bool {
     filter.is_empty() || (filter.len() <= FILTER_BYTES_MAX && Filter::parse(filter).is_ok())
-}
-
-const fn bytes_of(removal: &Removal) -> usize {
-    ENTRY_BYTES + removal.filter.len()
-}
-
-fn key(number: u64) -> Vec<u8> {
-    [KEY_PREFIX, &number.to_be_bytes()].concat()
-}
-
-fn row((number, removal): (&u64, &Removal)) -> StateRow {
-    StateRow::put(RowKind::State, &key(*number), removal.encode_to_vec())
 }
 
 #[cfg(test)]
@@ -152,6 +86,7 @@ mod tests {
     use levee_protocol::time::Timestamp;
 
     use super::*;
+    use crate::stream::recent::BYTES_MAX;
     use crate::testing::Bench;
 
     /// A stream with the messages 1 to 5.

@@ -69,6 +69,7 @@ impl StreamMachine {
             | StreamCommand::Purge { .. }
             | StreamCommand::DeleteMessage { .. }
             | StreamCommand::EraseMessage { .. }
+            | StreamCommand::Erase { .. }
             | StreamCommand::SkipLost { .. }
             | StreamCommand::Tick { .. }
             | StreamCommand::CreateConsumer { .. }

@@ -110,6 +110,7 @@ impl StreamMachine {
         let effects = self.site_mut().follow_messages(following, &Reads::stored_only(view), &mut removals)?;
         self.carry_out(effects);
         outcome.remove(removals);
+        changes.erased.iter().for_each(|list| self.follow_erased(list, &mut outcome));
         Ok(outcome)
     }
 

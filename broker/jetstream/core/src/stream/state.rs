@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use levee_protocol::api::consumer_policy::ConsumerDefaults;
+use levee_protocol::api::erasure::Erasure;
+use levee_protocol::api::removal_log::Removal;
 use levee_protocol::api::tiering::LocalRetention;
 use levee_protocol::api::{StreamConfig, StreamSource};
 use levee_protocol::command::Undecodable;
@@ -16,6 +18,7 @@ use prost::Message;
 
 use super::mirror::Sources;
 use super::possible_loss::StoredLoss;
+use super::recent::Entry as _;
 use super::site::SiteState;
 use super::topic::{LogStart, Producers, StoredSteps};
 use super::{StreamMachine, removal_log};
@@ -235,6 +238,9 @@ struct StateValue {
     /// Feature level 8.
     #[prost(uint64, tag = "64")]
     surplus_bytes: u64,
+    /// Feature level 8.
+    #[prost(uint64, optional, tag = "70")]
+    sweeping_erasure: Option<u64>,
 }
 
 impl StreamMachine {
@@ -265,6 +271,7 @@ impl StreamMachine {
         self.sources.dirty_rows(&mut rows);
         self.site.dirty_rows(&mut rows);
         self.recent_removals.dirty_rows(&mut rows);
+        self.erasures.list.dirty_rows(&mut rows);
         self.messages.tier.dirty_rows(&mut rows);
         rows
     }
@@ -297,6 +304,7 @@ impl StreamMachine {
         self.sources.all_rows(&mut rows);
         self.site.all_rows(&mut rows);
         self.recent_removals.all_rows(&mut rows);
+        self.erasures.list.all_rows(&mut rows);
         self.messages.tier.all_rows(&mut rows);
         rows.sort_unstable();
         rows
@@ -318,6 +326,7 @@ impl StreamMachine {
         self.restoring = state.restoring;
         self.restored_to = state.restored_to;
         self.possible_loss = state.possible_loss;
+        self.erasures.sweeping = state.sweeping_erasure;
         self.replacements.kept = state.replacements_kept;
         self.unconfirmed_copies =
             state.unconfirmed_copies.iter().map(|(group, from)| (GroupId(*group), Seq(*from))).collect();
@@ -411,6 +420,7 @@ impl StreamMachine {
             surplus_from: self.messages.triggers.surplus_from,
             surplus_count: self.messages.triggers.surplus.count,
             surplus_bytes: self.messages.triggers.surplus.bytes,
+            sweeping_erasure: self.erasures.sweeping,
             delayed_seq: self.messages.triggers.delayed.map(|(seq, _)| seq),
             delayed_since: self.messages.triggers.delayed.map(|(_, since)| since.0),
             revision: self.revision,
@@ -455,8 +465,11 @@ impl Loading {
     pub fn take(&mut self, kind: RowKind, key: &[u8], value: &[u8]) -> Result<(), Undecodable> {
         let machine = &mut self.machine;
         match kind {
-            RowKind::State if key.starts_with(removal_log::KEY_PREFIX) => {
+            RowKind::State if key.starts_with(Removal::KEY_PREFIX) => {
                 machine.recent_removals.load_row(key, value)?
+            }
+            RowKind::State if key.starts_with(Erasure::KEY_PREFIX) => {
+                machine.erasures.list.load_row(key, value)?
             }
             RowKind::State if key.starts_with(replaced_objects::KEY_PREFIX) => {
                 machine.replacements.load_row(key, value)?
@@ -553,6 +566,7 @@ impl Default for StreamMachine {
             consumers: Consumers::default(),
             losses: super::losses::Losses::default(),
             recent_removals: removal_log::RecentRemovals::default(),
+            erasures: super::erasures::Erasures::default(),
             restoring: false,
             restored_to: 0,
             possible_loss: None,

@@ -205,6 +205,10 @@ fn apply(replica: &Replica, id: EntryId, command: &StreamCommand) -> Result<(Rep
         // The rejected block is still on disk.
         replica.messages.refused(log_index);
     }
+    let has_erased = !(outcome.erased.is_empty() && outcome.overwritten.is_empty());
+    if !outcome.overwritten.is_empty() {
+        replica.messages.erase_removed(log_index, outcome.overwritten);
+    }
     if !outcome.events.is_empty() {
         replica.note_removals(&outcome.events);
     }
@@ -218,7 +222,7 @@ fn apply(replica: &Replica, id: EntryId, command: &StreamCommand) -> Result<(Rep
     if !outcome.events.is_empty() && replica.leader.load().is_some() {
         replica.events.lock().extend(outcome.events);
     }
-    Ok((Box::new(outcome.reply), !outcome.erased.is_empty()))
+    Ok((Box::new(outcome.reply), has_erased))
 }
 
 /// Removes a range from the store, and has those of its messages overwritten that are in `erased`.
@@ -246,6 +250,7 @@ const fn is_routine(command: &StreamCommand) -> bool {
         | StreamCommand::Purge { .. }
         | StreamCommand::DeleteMessage { .. }
         | StreamCommand::EraseMessage { .. }
+        | StreamCommand::Erase { .. }
         | StreamCommand::SkipLost { .. }
         | StreamCommand::SkipUnsynced { .. }
         | StreamCommand::CreateConsumer { .. }

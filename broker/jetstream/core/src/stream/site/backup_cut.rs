@@ -94,6 +94,7 @@ impl Site<'_> {
         if self.role() != Role::Standby {
             carried.recent_removals.to_log().append_to(&mut head);
         }
+        carried.erasures.to_list().append_to(&mut head);
         let (through, shrunk) = continued.unwrap_or_default();
         let (messages, mut consumer_pages) = (self.messages, Vec::new());
         let consumers = self.replicated_consumers().filter_map(|name| self.replicated_consumer(name));

@@ -163,6 +163,7 @@ impl SiteMut<'_> {
             | StreamCommand::Purge { .. }
             | StreamCommand::DeleteMessage { .. }
             | StreamCommand::EraseMessage { .. }
+            | StreamCommand::Erase { .. }
             | StreamCommand::SkipLost { .. }
             | StreamCommand::Tick { .. }
             | StreamCommand::CreateConsumer { .. }

@@ -89,6 +89,12 @@ impl Manifest {
         self.stale.range(seq.0..).filter_map(|last| self.objects.get(last))
     }
 
+    /// How many objects should be rewritten.
+    #[must_use]
+    pub fn stale_objects(&self) -> usize {
+        self.stale.len()
+    }
+
     /// The directory of the stream's objects, relative to the tier's URL.
     #[must_use]
     pub fn directory(&self) -> &str {

@@ -149,7 +149,7 @@ impl StreamMachine {
 
     fn update_objects(&mut self, outcome: &mut Outcome) {
         let is_erasure = !outcome.erased.is_empty();
-        self.messages.tier.state.erasures += u64::from(is_erasure);
+        self.messages.tier.state.erasures += u64::from(is_erasure || !outcome.overwritten.is_empty());
         let tier = &self.messages.tier;
         let mut touched = Vec::new();
         for change in &outcome.changes {
@@ -172,6 +172,18 @@ impl StreamMachine {
             } else if is_erasure || is_sparse {
                 self.messages.tier.mark_stale(last);
             }
+        }
+        if !outcome.overwritten.is_empty() {
+            self.mark_objects_with_removed();
+        }
+    }
+
+    /// The manifest does not say which messages an object has lost, so an erasure rewrites each one that has lost any.
+    fn mark_objects_with_removed(&mut self) {
+        let objects = self.messages.tier.objects().values();
+        let shrunk = objects.filter(|one| self.live_between(one.first, one.last) < u64::from(one.messages));
+        for last in shrunk.map(|one| one.last).collect::<Vec<_>>() {
+            self.messages.tier.mark_stale(last);
         }
     }
 
