@@ -9,7 +9,7 @@ mod triggers;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-pub use self::triggers::{Sink, Trigger};
+pub use self::triggers::{Sink, Trigger, attempts_stream, bus_name, dead_letter_stream};
 use crate::api::consumer_policy::DEFAULT_DEAD_LETTER;
 use crate::api::site::resources::MQTT_PREFIX;
 use crate::api::{RetentionPolicy, StreamConfig, StreamSource};
@@ -195,7 +195,7 @@ impl Graph {
         }
         // Also without triggers, because a status may leave them out.
         if let Some(bus) = config.whole_name().strip_prefix("BUS_") {
-            self.add(&[config], streams.named(&triggers::dead_letter_stream(bus)), EdgeKind::DeadLetter);
+            self.add(&[config], streams.named(&dead_letter_stream(bus)), EdgeKind::DeadLetter);
         }
     }
 

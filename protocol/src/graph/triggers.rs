@@ -34,10 +34,8 @@ impl Trigger {
     pub fn among(resources: &[BackedUpResource]) -> Vec<Self> {
         let mut buses = BTreeMap::new();
         for resource in resources {
-            if let [collection, bus] = &resource.path[..]
-                && collection == "buses"
-            {
-                buses.insert(bus.as_str(), &resource.stream);
+            if let Some(bus) = bus_name(resource) {
+                buses.insert(bus, &resource.stream);
             }
         }
         let mut triggers = BTreeSet::new();
@@ -83,7 +81,21 @@ impl Trigger {
     }
 }
 
+/// The name of a resource that is a bus.
+#[must_use]
+pub fn bus_name(resource: &BackedUpResource) -> Option<&str> {
+    let [collection, bus] = &resource.path[..] else { return None };
+    (collection == "buses").then_some(bus)
+}
+
+/// The stream in which a bus records the attempts of its triggers.
+#[must_use]
+pub fn attempts_stream(bus: &str) -> String {
+    format!("ATTEMPTS_{bus}")
+}
+
 /// Where the triggers of a bus put their dead letters by default.
-pub(super) fn dead_letter_stream(bus: &str) -> String {
+#[must_use]
+pub fn dead_letter_stream(bus: &str) -> String {
     format!("DEAD_{bus}")
 }

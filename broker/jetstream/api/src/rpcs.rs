@@ -15,7 +15,7 @@ use levee_replica::stream::{adoption, remote_info};
 use levee_upkeep::membership::{join, replacement};
 use levee_upkeep::rebuild::offline;
 use levee_upkeep::repair::skip;
-use levee_upkeep::{balance, reconcile, recovery, scrub};
+use levee_upkeep::{balance, erasure, reconcile, recovery, scrub};
 
 use crate::proxy::catalog;
 use crate::{JetStream, api, upgrade};
@@ -46,6 +46,7 @@ pub fn register(jetstream: &Arc<JetStream>, bootstrap: &Arc<Bootstrap>) {
     balance::register_rpcs(&jetstream.balancer);
     jetstream.host.tier_ownership().register_rpcs(jetstream.nodes.peers());
     skip::register_rpcs(&jetstream.host);
+    erasure::register_rpcs(&jetstream.host);
     recovery::register_rpcs(&jetstream.recovery);
     scrub::register_rpcs(&jetstream.scrubber);
 }

@@ -57,6 +57,12 @@ pub enum Call {
     LostMessages = 60,
     /// Removes such messages.
     SkipLost = 61,
+    /// What an erasure would do in a stream that the peer leads. Builds with feature level 8 answer this and the next two.
+    EraseSurvey = 62,
+    /// Starts that erasure.
+    EraseStart = 63,
+    /// How far the peer's replica has got with it.
+    EraseStatus = 64,
     /// Starts or stops the peer's scrub, or only requests its status.
     Scrub = 65,
     /// The digest of a range of a replica's messages.
@@ -135,6 +141,7 @@ mod tests {
             Leave 10, MoveComplete 11, Restore 16, Stopping 17, Catalog 18, ConsumerTiers 23, ServedPulls 25,
             Health 32, LevelApplied 33, LinkStatus 40, DrainRepublish 46, FeedTunnel 47, OfferLeaders 50,
             Capacity 51, LostMessages 60, SkipLost 61, Scrub 65, Digest 66, RebuildOutlier 67, TierReport 68,
+            EraseSurvey 62, EraseStart 63, EraseStatus 64,
             OfflineReason 70, RecoverySurvey 75, RecoveryFence 76, RecoveryForce 77, RecoveryRemove 78,
             Resources 80, TriggerStatus 81, BusRules 84, HasConsumer 88, Echo 90, LastContact 97, PushAccounts 140,
             PullAccounts 141, ConsoleReport 160, LogPositions 170, ConsumerGroup 172,

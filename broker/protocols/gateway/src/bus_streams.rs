@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use levee_events::Invalid;
 use levee_events::resource::{AttemptLimits, Bus};
 use levee_protocol::api::StreamConfig;
+pub(crate) use levee_protocol::graph::attempts_stream as attempts_name;
 use levee_protocol::subject::is_subset;
 use levee_protocol::time::Nanos;
 use serde_json::json;
@@ -99,10 +100,6 @@ pub fn attempts(name: &str, limits: &AttemptLimits, num_replicas: i32) -> Stream
         metadata: mark(name),
         ..StreamConfig::default()
     }
-}
-
-pub(crate) fn attempts_name(bus: &str) -> String {
-    format!("ATTEMPTS_{bus}")
 }
 
 pub(crate) fn attempts_subject(bus: &str, bucket: impl std::fmt::Display) -> String {

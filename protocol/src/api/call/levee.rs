@@ -3,6 +3,7 @@
 use super::{Call, carried, carried_command, command, json, typed};
 use crate::api::dry_run::{DryRun, DryRunOutcome};
 use crate::api::endpoints::{Endpoint, codec};
+use crate::api::erasure::{self, ErasureList, Selection};
 use crate::api::rebalance::{RebalancePlan, RebalanceStatus, ReplicaMove};
 use crate::api::recovery::{RecoveryPlan, RecoveryRequest, RecoveryStatus};
 use crate::api::scrub::{ScrubRequest, ScrubStatus};
@@ -60,6 +61,30 @@ pub fn rebalance_status() -> Call<RebalanceStatus> {
 #[must_use]
 pub fn skip_lost(stream: &str, request: &SkipRequest) -> Call<SkipResponse> {
     typed(Endpoint::SkipLost, &[stream], json(request))
+}
+
+/// What it takes to erase messages of a stream or a partitioned stream.
+#[must_use]
+pub fn erase_plan(account: &str, stream: &str, request: &erasure::PlanRequest) -> Call<erasure::Plan> {
+    typed(Endpoint::ErasePlan, &[account, stream], json(request))
+}
+
+/// Starts one step of that plan.
+#[must_use]
+pub fn erase_start(account: &str, stream: &str, selection: &Selection) -> Call<erasure::Started> {
+    typed(Endpoint::EraseStart, &[account, stream], json(selection))
+}
+
+/// How far an erasure has got.
+#[must_use]
+pub fn erase_status(account: &str, stream: &str, request: &erasure::StatusRequest) -> Call<erasure::Status> {
+    typed(Endpoint::EraseStatus, &[account, stream], json(request))
+}
+
+/// The latest erasures of a stream or a partition. An earlier release lists none.
+#[must_use]
+pub fn erasures(stream: &str) -> Call<ErasureList> {
+    carried(&[stream], &erasure::ListRequest)
 }
 
 /// What a recovery from a lost quorum would do.

@@ -15,6 +15,7 @@ use crate::api::call::json as to_json;
 use crate::api::consumer_return::{Original, ReturnCheckRequest, ReturnRequest};
 use crate::api::dry_run::DryRun;
 use crate::api::envelope::{RequestBody, Strictness, parse_request};
+use crate::api::erasure::ListRequest;
 use crate::api::site::clients::{ClientsQuery, MoveRequest};
 use crate::api::site::gap::GapRequest;
 use crate::api::site::inventory::InventoryRequest;
@@ -82,6 +83,8 @@ fn on_info(body: &[u8]) -> Option<Endpoint> {
         Some(Endpoint::SiteTerms)
     } else if document["deletion"] == true {
         Some(Endpoint::SiteDeletion)
+    } else if document["erasures"] == true {
+        Some(Endpoint::Erasures)
     } else if document["witnesses_around"].is_u64() {
         Some(Endpoint::SiteWitnesses)
     } else {
@@ -152,6 +155,7 @@ flags! {
     GapRequest SiteGap "leave_gap";
     DeletionRequest SiteDeletion "deletion";
     TermRequest SiteTerms "terms";
+    ListRequest Erasures "erasures";
 }
 
 /// Its carrier changes nothing on any release.

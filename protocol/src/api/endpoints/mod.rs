@@ -199,6 +199,12 @@ endpoints! {
     ConsumerLanes "LEVEE.LANES" StreamAndConsumer Consumer Empty Anyone "levee_lanes_response" "";
     /// List or remove the messages of which no replica has a good copy. Meta, because the stream may have stopped.
     SkipLost "LEVEE.SKIP" Stream Meta Json Anyone "levee_skip_response" "";
+    /// What it takes to erase messages of an account's stream. Local, because the caller is in another account.
+    ErasePlan "LEVEE.ERASE.PLAN" AccountAndStream Local Json System "levee_erase_plan_response" "";
+    /// Remove messages, and have their bytes overwritten.
+    EraseStart "LEVEE.ERASE.START" AccountAndStream Local Json System "levee_erase_start_response" "";
+    /// How far the replicas have got with that. Another site asks in the stream's account.
+    EraseStatus "LEVEE.ERASE.STATUS" AccountAndStream Local Json Owner "levee_erase_status_response" "";
     /// What a recovery from a lost quorum would do. Local, because there may be no meta leader.
     RecoverPlan "LEVEE.RECOVER.PLAN" Nothing Local Empty System "levee_recover_plan_response" "";
     /// Start that recovery.
@@ -285,6 +291,8 @@ endpoints! {
     SiteInventory SiteInfo;
     /// The terms in which a stream has assigned its sequences.
     SiteTerms SiteInfo;
+    /// The latest erasures of a stream.
+    Erasures SiteInfo;
     /// The messages around a sequence.
     SiteWitnesses SiteInfo;
     /// Check another site's copy of a stream against its lease.

@@ -24,6 +24,7 @@ pub mod default_replicas;
 pub(crate) mod denied_dead_letter;
 mod direct_get;
 mod dry_run;
+mod erase;
 mod forwarded_get;
 pub mod frontends;
 mod fsync;
@@ -590,6 +591,10 @@ async fn handle(cx: &Context<'_>) -> ApiResult {
         Endpoint::UpgradeStatus => upgrade::status(cx).await,
         Endpoint::UpgradeFinalize => upgrade::finalize(cx).await,
         Endpoint::SkipLost => skip::handle(cx).await,
+        Endpoint::ErasePlan => Box::pin(erase::plan(cx)).await,
+        Endpoint::EraseStart => Box::pin(erase::start(cx)).await,
+        Endpoint::EraseStatus => Box::pin(erase::status(cx)).await,
+        Endpoint::Erasures => erase::list(cx).await,
         Endpoint::RebalancePlan => rebalance::plan(cx).await,
         Endpoint::RebalanceMove => rebalance::start_move(cx).await,
         Endpoint::RebalanceStatus => rebalance::status(cx),

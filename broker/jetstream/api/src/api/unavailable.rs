@@ -67,6 +67,7 @@ pub(super) fn is_non_idempotent(request: &Request<'_>) -> bool {
             | Endpoint::ConsumerReset
             | Endpoint::StreamDelete
             | Endpoint::StreamPurge
+            | Endpoint::EraseStart
             | Endpoint::StreamSnapshot
             | Endpoint::StreamPeerRemove
             | Endpoint::StreamPeerEvacuate
@@ -90,6 +91,8 @@ fn is_read(endpoint: Endpoint) -> bool {
             | Endpoint::ConsumerLanes
             | Endpoint::ConsumerNames
             | Endpoint::ConsumerList
+            | Endpoint::ErasePlan
+            | Endpoint::EraseStatus
             | Endpoint::UpgradeStatus
             | Endpoint::RebalancePlan
             | Endpoint::RebalanceStatus

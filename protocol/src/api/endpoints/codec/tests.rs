@@ -90,6 +90,7 @@ fn every_carried_request_has_the_subject_and_bytes_of_release_0_6_0() {
             r#"{"inventory":[9],"after_seq":9}"#,
         ),
         pin::<TermRequest, _>(call::site_terms("S"), "LEVEE.SITE.INFO.S", r#"{"terms":true}"#),
+        pin::<ListRequest, _>(call::erasures("S"), "LEVEE.SITE.INFO.S", r#"{"erasures":true}"#),
         pin::<WitnessRequest, _>(
             call::site_witnesses("S", 4),
             "LEVEE.SITE.INFO.S",

@@ -33,6 +33,7 @@ use levee_replica::stream::remote_info;
 
 pub(super) use self::orphans::require_orphan;
 pub(super) use self::partitions::check_new_standby;
+pub(super) use self::status::buses_and_triggers;
 use crate::api::context::{ApiResult, Context};
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures::future::{join, join_all};
 use levee_broker_core::meta::{MetaMachine, protection};
+use levee_protocol::api::backup::BackedUpResource;
 use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::site::protection::StatusPage;
 use levee_protocol::api::site::{Replication, Role, STATUS_PAGE, SiteStatus, StatusRequest, Unprotected};
@@ -65,14 +66,16 @@ pub(super) async fn status(cx: &Context<'_>) -> ApiResult {
 }
 
 fn triggers(cx: &Context<'_>) -> Vec<Trigger> {
-    let resources: Vec<_> = cx.jetstream.nodes.meta().read(|meta| {
-        // Not the event types, whose schemas are large.
-        let all = meta.resources_to_back_up(cx.account);
-        let relevant =
-            all.filter(|resource| resource.path.get(2).is_none_or(|collection| collection == "triggers"));
-        relevant.map(|resource| meta.backed_up(resource)).collect()
-    });
+    let resources = cx.jetstream.nodes.meta().read(|meta| buses_and_triggers(meta, cx.account));
     Trigger::bounded(Trigger::among(&resources), TRIGGER_SUBJECTS_BYTES_MAX)
+}
+
+/// An account's resources without the event types, whose schemas are large.
+pub(in crate::api) fn buses_and_triggers(meta: &MetaMachine, account: &AccountName) -> Vec<BackedUpResource> {
+    let all = meta.resources_to_back_up(account);
+    let relevant =
+        all.filter(|resource| resource.path.get(2).is_none_or(|collection| collection == "triggers"));
+    relevant.map(|resource| meta.backed_up(resource)).collect()
 }
 
 /// What meta says of a stream's role.

@@ -36,7 +36,7 @@ const DUPLICATE: &[u8] = b"duplicate";
 /// Why a message is not known to be stored.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct NotStored(String);
+pub struct NotStored(String);
 
 impl NotStored {
     /// The error for a node that is shutting down.
@@ -50,7 +50,7 @@ impl NotStored {
 }
 
 /// Stores a message in the stream that captures its subject.
-pub(crate) async fn publish(
+pub async fn publish(
     server: &Server,
     account: &AccountName,
     message: MessageRef<'_>,
