@@ -19,7 +19,7 @@ const GROUPS: [(&str, &[&str]); 5] = [
     ("Commands to run servers", &["dev", "init", "config", "serve", "check", "certs"]),
     (
         "Commands for streams and their data",
-        &["apply", "export", "option", "lanes", "redrive", "trace", "tier", "connect", "migrate"],
+        &["apply", "export", "option", "lanes", "redrive", "trace", "erase", "tier", "connect", "migrate"],
     ),
     (
         "Commands to operate a cluster",
@@ -60,6 +60,8 @@ const EXAMPLES: &[&str] = &[
     "levee dev kill n1",
     "levee dev start n1",
     "levee dev status",
+    "levee erase ORDERS --subject 'orders.ann.>'",
+    "levee erase KV_profiles --subject '$KV.profiles.ann' --account APP",
     "levee export > streams.yaml",
     "levee init n1=10.0.0.1 n2=10.0.0.2 n3=10.0.0.3",
     "levee lanes JOBS workers",

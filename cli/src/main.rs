@@ -14,6 +14,7 @@ mod config;
 mod connect;
 mod connection;
 mod dev;
+mod erase;
 mod exit;
 mod help;
 mod init;
@@ -99,6 +100,7 @@ enum Command {
     Connect(Box<connect::Connect>),
     /// Run three servers, or two linked sites, on this machine until Ctrl-C.
     Dev(dev::Dev),
+    Erase(Box<erase::Erase>),
     Lanes(Box<lanes::Lanes>),
     Rebalance(Box<rebalance::Rebalance>),
     Migrate(Box<migrate::Migrate>),
@@ -222,6 +224,7 @@ fn run_command() -> ExitCode {
         #[cfg(feature = "connect")]
         Some(Command::Connect(connect)) => connect.run(),
         Some(Command::Dev(dev)) => dev.run(),
+        Some(Command::Erase(erase)) => erase.run(),
         Some(Command::Rebalance(rebalance)) => rebalance.run(),
         Some(Command::Migrate(migrate)) => migrate.run(),
         Some(Command::Recover(recover)) => recover.run(),
