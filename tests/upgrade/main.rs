@@ -99,6 +99,10 @@ async fn three_servers_are_upgraded_rolled_back_and_finalized() -> Result<()> {
     }
 
     replace(&mut cluster, 1, &new).await?;
+    let (client, audit) = (cluster.client(0).await?, json!({}));
+    let refused = api_ok(&client, "LEVEE.AUDIT", &audit).await;
+    ensure!(refused.as_ref().is_err_and(|error| error.to_string().contains("level 8")), "{refused:?}");
+    cluster.node(0).logs("an audit record", PATIENCE, "audit: stream.create").await?;
     upgrade::finalize(&cluster.node(0).url()).await?;
     for index in 0..3 {
         ensure!(
@@ -106,6 +110,8 @@ async fn three_servers_are_upgraded_rolled_back_and_finalized() -> Result<()> {
             "every server has the new level when the command returns"
         );
     }
+    let records = api_ok(&client, "LEVEE.AUDIT", &audit).await?["records"].take();
+    ensure!(records[0]["action"] == "cluster.finalize", "{records}");
     exercise(&cluster, &load, "finalized").await?;
 
     cluster.stop(1).await?;

@@ -4,6 +4,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use levee_protocol::api::audit::Change;
 use serde::{Deserialize, Serialize};
 
 /// Its name among the reports of protocols.
@@ -132,5 +133,16 @@ impl Report {
         let mut groups: Vec<Group> = groups.into_values().collect();
         groups.sort_by_cached_key(|group| Reverse(group.total_lag()));
         Self { topics: topics.into_values().collect(), groups }
+    }
+}
+
+/// The audit log's account of setting a group's offsets in a topic, by partition.
+#[must_use]
+pub fn group_reset(group: &str, topic: &str, offsets: &BTreeMap<i32, i64>) -> Change {
+    let stream = crate::names::stream_of_topic(topic).unwrap_or_default();
+    Change {
+        name: group.to_owned(),
+        detail: format!("offsets={offsets:?}"),
+        ..Change::new("group.reset", &stream)
     }
 }

@@ -345,6 +345,17 @@ pub struct ClientInfo {
     pub svc: bool,
 }
 
+impl ClientInfo {
+    /// The `kind` of a client that a user has connected, or that a frontend runs for a user's request.
+    pub const OF_USER: &str = "Client";
+
+    /// Whether it is of that kind, and not the server at its own work.
+    #[must_use]
+    pub fn is_user(&self) -> bool {
+        self.kind == Self::OF_USER
+    }
+}
+
 /// One delivery of one message.
 #[derive(Clone, Debug, Default, Eq, PartialEq, Serialize)]
 pub struct Delivered {

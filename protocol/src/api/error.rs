@@ -382,6 +382,7 @@ api_errors! {
     60124 409 transactions_open(what) "{what} must wait until the stream has no open transaction" => TRANSACTIONS_OPEN;
     60140 400 bus_refused(bus, cause, detail) "the bus {bus} refuses the message, because {cause}: {detail}" => BUS_REFUSED;
     60141 400 bus_refused_unmasked(bus, cause, detail) "the bus {bus} refuses the message, because {cause}: {detail}" => BUS_REFUSED_UNMASKED;
+    60170 403 audit_needs_stream() "name a stream: this server does not know the permissions of a user that comes through a link, an import or a server without JetStream";
 }
 
 #[cfg(test)]

@@ -29,6 +29,7 @@
 //! | [`ack`] | ack payloads and ack subjects |
 //! | [`fast_batch`] | reply subjects of fast batches, and what is said on them |
 //! | [`advisory`] | events |
+//! | [`audit`] | records of who changed or removed what |
 //! | [`site`] | standbys, promotion and rejoin between sites |
 //! | [`consumer_conflict`] | consumers that a promotion can not keep as they are |
 //! | [`backup`], `removal_log` | what `levee backup` reads and restores; the purges and deletes that it repeats |
@@ -44,6 +45,7 @@
 pub mod account_info;
 pub(crate) mod ack;
 pub mod advisory;
+pub mod audit;
 pub mod backup;
 pub mod bucket;
 pub mod call;

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use crate::api::audit::Record;
 use crate::api::replicas::REPLICAS_DEFAULT;
 use crate::api::site::ProtectRule;
 use crate::api::site::records::RecordKind;
@@ -263,6 +264,11 @@ pub enum MetaCommand {
     UndoDrain {
         /// The node.
         node: NodeId,
+    },
+    /// Adds to the audit log. A record that is present is ignored. Feature level 8.
+    Audit {
+        /// The records.
+        records: Vec<Record>,
     },
     /// Writes or deletes the record of a protected name. Feature level 5.
     #[serde(skip)]

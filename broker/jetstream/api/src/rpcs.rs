@@ -7,7 +7,7 @@ use levee_copies::backup::restore;
 use levee_copies::mirror::origin;
 use levee_copies::replication;
 use levee_meta::bootstrap::Bootstrap;
-use levee_meta::resources;
+use levee_meta::{audit, resources};
 use levee_replica::consumer::pulls::ServedPullsRpc;
 use levee_replica::log;
 use levee_replica::stream::ingest::{drain, internal_publish};
@@ -43,6 +43,7 @@ pub fn register(jetstream: &Arc<JetStream>, bootstrap: &Arc<Bootstrap>) {
     upgrade::register_rpcs(jetstream);
     offline::register_rpcs(&jetstream.rebuilds);
     resources::register_rpcs(&jetstream.resources);
+    audit::register_rpcs(&jetstream.server);
     balance::register_rpcs(&jetstream.balancer);
     jetstream.host.tier_ownership().register_rpcs(jetstream.nodes.peers());
     skip::register_rpcs(&jetstream.host);

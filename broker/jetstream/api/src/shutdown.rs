@@ -49,6 +49,7 @@ impl JetStream {
         }
         self.stop_consumers();
         self.host.pulls().answer_stranded();
+        levee_meta::audit::flush(&self.server).await;
     }
 
     /// Ends the locally led consumers, whose waiting pulls return to the nodes of their clients.

@@ -60,6 +60,8 @@ pub enum RowKind {
     MetaResource = 40,
     /// Meta: one partitioned stream. Key: its account and name. Feature level 4.
     MetaPartitioned = 41,
+    /// Meta: one record of the audit log. Key: its time, big endian, and its id. Feature level 8.
+    MetaAudit = 42,
     /// Stream: the epoch and totals of its manifest. One row, empty key. Feature level 2.
     Tier = 48,
     /// Stream: one object of its manifest. Key: its last sequence, big endian. Feature level 2.
@@ -80,7 +82,7 @@ pub enum RowKind {
 
 impl RowKind {
     /// Every kind, in order of their numbers.
-    pub const ALL: [Self; 29] = [
+    pub const ALL: [Self; 30] = [
         Self::State,
         Self::Subject,
         Self::Consumer,
@@ -102,6 +104,7 @@ impl RowKind {
         Self::LateArrival,
         Self::MetaResource,
         Self::MetaPartitioned,
+        Self::MetaAudit,
         Self::Tier,
         Self::TierObject,
         Self::Producer,

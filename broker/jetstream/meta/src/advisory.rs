@@ -197,12 +197,15 @@ pub fn client(nodes: &Nodes, from: &levee_router::ClientInfo) -> ClientInfo {
         id: from.cid,
         acc: from.account.as_str().to_owned(),
         user: from.user.clone(),
-        name: from.name.clone(),
+        name: from
+            .imported_from
+            .as_ref()
+            .map_or_else(|| from.name.clone(), |origin| format!("account {}", origin.account())),
         lang: from.lang.clone(),
         ver: from.version.clone(),
         server: identity.name.clone(),
         cluster: identity.cluster.clone(),
-        kind: "Client".to_owned(),
+        kind: if from.is_own_work { "JetStream" } else { ClientInfo::OF_USER }.to_owned(),
         client_type: from.kind.name().to_owned(),
         ..ClientInfo::default()
     }

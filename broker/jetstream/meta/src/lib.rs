@@ -3,6 +3,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod advisory;
+pub mod audit;
 pub mod bootstrap;
 pub mod checkpoint;
 pub mod directory;

@@ -17,6 +17,7 @@ use levee_runtime::clock::Clock;
 use levee_storage::Storage;
 use levee_tier::Tier;
 
+use crate::audit;
 use crate::directory::Directory;
 use crate::distances::Distances;
 use crate::nodes::Nodes;
@@ -45,6 +46,7 @@ pub struct Server {
     permits: Permits,
     distances: Distances,
     pub(crate) site_levels: SiteLevels,
+    pub(crate) audit: audit::Queue,
 }
 
 impl Server {
@@ -76,6 +78,7 @@ impl Server {
             permits: Permits::default(),
             distances: Distances::default(),
             site_levels: SiteLevels::default(),
+            audit: audit::Queue::default(),
         })
     }
 

@@ -124,6 +124,8 @@ pub enum Call {
     WaitingReaders = 187,
     /// The peer's `auto_finalize`, and what it plans as the meta leader. Builds with feature level 8 answer it.
     AutoFinalize = 188,
+    /// To the meta leader: commits records of the audit log. Feature level 8.
+    Audit = 220,
 }
 
 #[cfg(test)]
@@ -147,6 +149,7 @@ mod tests {
             PullAccounts 141, ConsoleReport 160, LogPositions 170, ConsumerGroup 172,
             LogAddresses 173, TransactionCoordinator 175, EndTransaction 176, BrokerState 177, GroupRequest 178,
             ConsumerParts 180, Pins 185, PassPulls 186, WaitingReaders 187, AutoFinalize 188, Clients 195, Configuration 211,
+            Audit 220,
         }
     }
 }

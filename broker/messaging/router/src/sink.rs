@@ -223,6 +223,8 @@ pub struct ClientInfo {
     /// Whether a user without permissions has chosen its subjects. False for a link, which also carries the messages of the
     /// other side's restricted users, and for the server's own clients, whose subjects come from users' settings.
     pub is_unrestricted: bool,
+    /// Whether the server runs it for its own work, such as the polls of a trigger. Its requests are not audited.
+    pub is_own_work: bool,
     /// Set if its messages have come through an import. See [`Router::may_publish_all`](crate::Router::may_publish_all).
     pub imported_from: Option<ImportOrigin>,
     /// The application's name for the connection, or its MQTT client id.
@@ -238,6 +240,14 @@ pub struct ClientInfo {
 pub struct ImportOrigin {
     pub(crate) account: AccountName,
     pub(crate) permissions: Option<Arc<Permissions>>,
+}
+
+impl ImportOrigin {
+    /// The importing account.
+    #[must_use]
+    pub const fn account(&self) -> &AccountName {
+        &self.account
+    }
 }
 
 impl ClientInfo {
@@ -307,6 +317,7 @@ impl ClientInfo {
             user: String::new(),
             permissions: None,
             is_unrestricted: false,
+            is_own_work: false,
             imported_from: None,
             name: String::new(),
             lang: String::new(),

@@ -29,10 +29,10 @@ use std::time::Duration;
 use levee_protocol::api::Call;
 use levee_protocol::api::call::DEFAULT_PREFIX;
 use levee_protocol::subject::has_wildcard;
-use levee_router::Router;
 /// A message to append or to send.
 pub use levee_router::local_client::Request as Message;
 use levee_router::local_client::{LocalUser, Received, Requester};
+use levee_router::{ClientInfo, Router};
 
 pub use self::append::{Appended, AtomicBatch, Draft, PendingAppend, PendingBatch};
 pub use self::error::Error;
@@ -70,6 +70,20 @@ impl Streams {
     pub fn start(router: &Arc<Router>, user: LocalUser, options: Options) -> Self {
         let requester = Requester::with_inbox(router, user.clone(), options.inbox);
         Self { requester, router: Arc::clone(router), user: Arc::new(user), options }
+    }
+
+    /// Starts another handle for the same user, whose description `describe` changes.
+    #[must_use]
+    pub fn described(&self, describe: impl FnOnce(&mut ClientInfo)) -> Self {
+        let mut user = LocalUser::clone(&self.user);
+        describe(&mut user.client);
+        Self::start(&self.router, user, self.options)
+    }
+
+    /// Its user, as advisories and the audit log describe it.
+    #[must_use]
+    pub fn client(&self) -> &ClientInfo {
+        &self.user.client
     }
 
     /// Sends a management request and decodes its response.

@@ -32,6 +32,7 @@ const READS: &[Endpoint] = &[
     Endpoint::StreamList,
     Endpoint::ConsumerInfo,
     Endpoint::ConsumerLanes,
+    Endpoint::StreamAudit,
     Endpoint::ConsumerNames,
     Endpoint::ConsumerList,
     Endpoint::SiteStatus,
@@ -99,6 +100,7 @@ pub(crate) async fn jetstream(
     if is_write && !is_for_cluster {
         actor.log(format_args!("publish {subject:?}"));
     }
+    let client = if is_write { actor.audited(client) } else { Arc::clone(client) };
     let response = client.api(&call.endpoint, &call.body).await;
     if is_write {
         console.inventories.invalidate();
@@ -135,7 +137,8 @@ pub(crate) async fn gateway(
         }
     }
     let body = Body::from(input::bytes(body, BODY_BYTES_MAX).await?);
-    management.send(&actor.client, forwarded.body(body).map_err(Problem::bad_request)?).await
+    let client = if is_write { actor.audited(&actor.client) } else { actor.client };
+    management.send(&client, forwarded.body(body).map_err(Problem::bad_request)?).await
 }
 
 pub(crate) async fn disconnect(

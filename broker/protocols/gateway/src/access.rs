@@ -5,6 +5,7 @@ pub(crate) mod author;
 pub(crate) mod token;
 
 use std::collections::HashMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -158,7 +159,8 @@ impl Access {
         if let Some(client) = self.clients.read().get(&key).filter(is_usable) {
             return Arc::clone(client);
         }
-        let client = Client::new(&self.sessions, identity);
+        let client =
+            Client::start(&self.sessions, identity, None, |client| client.is_own_work = key.1.is_none());
         let mut clients = self.clients.write();
         if clients.len() >= CLIENTS_MAX {
             clients.clear();
@@ -189,8 +191,30 @@ pub struct Client {
 }
 
 impl Client {
-    pub(crate) fn new(sessions: &Sessions, identity: Identity) -> Arc<Self> {
-        Self::start(sessions, identity, None, |_| {})
+    /// Starts a client for the requests that `sender` has sent over NATS.
+    pub(crate) fn for_sender(sessions: &Sessions, identity: Identity, sender: &ClientInfo) -> Arc<Self> {
+        Self::start(sessions, identity, None, |client| {
+            (client.remote, client.kind) = (sender.remote, sender.kind);
+            client.name.clone_from(&sender.name);
+        })
+    }
+
+    /// Starts a client for one request that changes something, so that its audit records name the address and the protocol.
+    pub fn connected_from(&self, address: SocketAddr, kind: ConnectionKind) -> Arc<Self> {
+        self.described(self.identity.clone(), |client| (client.remote, client.kind) = (Some(address), kind))
+    }
+
+    /// Starts a client without restrictions in this user's name, for changes whose permission the gateway has checked.
+    pub(crate) fn privileged(&self) -> Arc<Self> {
+        let identity = Identity::unrestricted(self.account().clone(), self.identity.user.clone());
+        // The subjects come from buses that another user may have written, so it may not operate the cluster.
+        self.described(identity, |client| (client.permissions, client.is_unrestricted) = (None, false))
+    }
+
+    fn described(&self, identity: Identity, describe: impl FnOnce(&mut ClientInfo)) -> Arc<Self> {
+        let streams = self.streams.described(describe);
+        let (requester, throttle) = (streams.requester().clone(), self.throttle.clone());
+        Arc::new(Self { identity, streams, requester, throttle, ..*self })
     }
 
     /// Starts a client with this name in advisories. Its user chooses the subjects, so it may operate the cluster. The gateway's
@@ -320,5 +344,20 @@ impl FromRequestParts<Arc<Gateway>> for Caller {
             };
         shares::request::authenticated(&gateway.shares, &request.extensions, client.account())?;
         Ok(Self(client))
+    }
+}
+
+/// Like [`Caller`], for a route that manages resources. The client of a change has the request's address.
+pub(crate) struct Manager(pub(crate) Arc<Client>);
+
+impl FromRequestParts<Arc<Gateway>> for Manager {
+    type Rejection = Problem;
+
+    async fn from_request_parts(request: &mut Parts, gateway: &Arc<Gateway>) -> Result<Self, Problem> {
+        let Caller(client) = Caller::from_request_parts(request, gateway).await?;
+        Ok(Self(match request.extensions.get::<Arc<Connection>>().filter(|_| !request.method.is_safe()) {
+            Some(connection) => client.connected_from(connection.remote, ConnectionKind::Http),
+            None => client,
+        }))
     }
 }

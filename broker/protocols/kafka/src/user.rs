@@ -19,6 +19,7 @@ use tokio::time::Instant;
 
 use crate::brokers::Broker;
 use crate::error::{Code, Refusal};
+use crate::groups::LastCommit;
 use crate::server::{Account, Server};
 use crate::topics::{Topic, default_subject};
 
@@ -34,6 +35,7 @@ pub(crate) struct User {
     pub(crate) max_payload: usize,
     /// The name of the listener that it uses.
     pub(crate) listener: String,
+    pub(crate) last_commit: LastCommit,
 }
 
 impl User {
@@ -112,7 +114,7 @@ impl User {
         produced.any(|subject| is_captured(subject.as_bytes()) && self.may_publish(subject.as_bytes()))
     }
 
-    /// Sends a management request in the user's name, for the audit advisories. The caller has checked the permission, which
+    /// Sends a management request in the user's name, for the audit log. The caller has checked the permission, which
     /// names the topic's stream also where the request names a partition.
     pub(crate) async fn call<R>(&self, call: &Call<R>) -> Result<R, Refusal> {
         let client = ClientInfo { permissions: None, ..self.client.clone() };

@@ -153,7 +153,11 @@ impl Store {
     }
 
     fn user(account: &AccountName) -> LocalUser {
-        let client = ClientInfo { kind: ConnectionKind::Mqtt, ..ClientInfo::internal(account.clone()) };
+        let client = ClientInfo {
+            kind: ConnectionKind::Mqtt,
+            is_own_work: true,
+            ..ClientInfo::internal(account.clone())
+        };
         // The MQTT client's own limit was checked before the broker added its headers.
         LocalUser { client, domain_prefix: None, max_payload: usize::MAX }
     }

@@ -1,6 +1,7 @@
 //! The calls that only Levee has.
 
 use super::{Call, carried, carried_command, command, json, typed};
+use crate::api::audit::{AuditPage, AuditRequest};
 use crate::api::dry_run::{DryRun, DryRunOutcome};
 use crate::api::endpoints::{Endpoint, codec};
 use crate::api::erasure::{self, ErasureList, Selection};
@@ -26,6 +27,21 @@ use crate::api::site::{
 use crate::api::skip::{SkipRequest, SkipResponse};
 use crate::api::tiering::{TierAdoptRequest, TierStatus};
 use crate::api::upgrade::{UpgradeFinalized, UpgradeStatus};
+
+/// A page of the account's audit records.
+#[must_use]
+pub fn audit(request: &AuditRequest) -> Call<AuditPage> {
+    match &request.stream {
+        Some(stream) => typed(Endpoint::StreamAudit, &[stream], json(request)),
+        None => typed(Endpoint::AccountAudit, &[], json(request)),
+    }
+}
+
+/// A page of the audit records of all accounts.
+#[must_use]
+pub fn cluster_audit(request: &AuditRequest) -> Call<AuditPage> {
+    typed(Endpoint::ClusterAudit, &[], json(request))
+}
 
 /// The servers' versions and the cluster's feature level.
 #[must_use]

@@ -197,6 +197,12 @@ endpoints! {
     RebalanceStatus "LEVEE.REBALANCE.STATUS" Nothing Meta Empty System "levee_rebalance_status_response" "";
     /// The largest lanes of a consumer, and why it waits.
     ConsumerLanes "LEVEE.LANES" StreamAndConsumer Consumer Empty Anyone "levee_lanes_response" "";
+    /// The audit records of the account that the user may see. Local, because only that server knows the user's permissions.
+    AccountAudit "LEVEE.AUDIT" Nothing Local Json Anyone "levee_audit_response" "";
+    /// Those of one stream, which need not exist any more.
+    StreamAudit "LEVEE.AUDIT" Stream Local Json Anyone "levee_audit_response" "";
+    /// The audit records of all accounts.
+    ClusterAudit "LEVEE.CLUSTER.AUDIT" Nothing Local Json System "levee_audit_response" "";
     /// List or remove the messages of which no replica has a good copy. Meta, because the stream may have stopped.
     SkipLost "LEVEE.SKIP" Stream Meta Json Anyone "levee_skip_response" "";
     /// What it takes to erase messages of an account's stream. Local, because the caller is in another account.

@@ -86,6 +86,7 @@ impl MetaCommand {
             Self::ReplaceStream { .. } => 52,
             Self::GrowStream { .. } => 56,
             Self::UndoDrain { .. } => 57,
+            Self::Audit { .. } => 60,
         }
     }
 }

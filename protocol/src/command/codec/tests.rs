@@ -529,7 +529,7 @@ fn bytes_of_each_meta_command_are_pinned() {
         RegisterNode RemoveNode CreateStream UpdateStream DeleteStream MoveReplica MoveStream CancelMove EndMove
         EvacuateNode FillUp EndRestore RaiseLevel ChangeRole SetProtectRule Recover ChangeResource ReplaceNode
         PinTopicId FencePartitions ChangePartitionRoles ReplaceStream ChangeProtectedName ChangeSiteRecord
-        GrowStream UndoDrain
+        GrowStream UndoDrain Audit
     );
 }
 

@@ -3,12 +3,14 @@
 use futures::{StreamExt as _, TryStreamExt as _};
 use levee_broker_core::meta::MetaReply;
 use levee_protocol::api::ApiError;
+use levee_protocol::api::audit::{Change, STREAM_DELETE};
 use levee_protocol::api::response::PurgeInitiated;
 use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::ResourceChange;
 use levee_protocol::ids::{AccountName, StreamName};
 use levee_replica::stream::remote_info;
 
+use crate::api::audit;
 use crate::api::context::{ApiResult, Context, removal_failed};
 
 /// Deletions that are awaited together. An account may have thousands of resources and streams.
@@ -31,9 +33,13 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         let mut deleted = Vec::new();
         for name in names {
             let now = cx.jetstream.server.clock().now();
+            let change = Change::new(STREAM_DELETE, name.as_str());
             let command = MetaCommand::DeleteStream { now, account: account.clone(), name };
             match cx.jetstream.nodes.meta().propose(&command).await {
-                Ok(MetaReply::Deleted(stream)) => deleted.push(stream.group),
+                Ok(MetaReply::Deleted(stream)) => {
+                    deleted.push(stream.group);
+                    audit::record(cx, &account, Change { created: Some(stream.created), ..change });
+                }
                 // Another request may have deleted it meanwhile.
                 Ok(MetaReply::Rejected(_)) => {}
                 Ok(_) => return Err(ApiError::not_available()),

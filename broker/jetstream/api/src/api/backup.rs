@@ -10,6 +10,7 @@ use levee_copies::replication::records;
 use levee_meta::{advisory, resources, unavailable};
 use levee_protocol::api::ApiError;
 use levee_protocol::api::advisory::{Action, ClientInfo};
+use levee_protocol::api::audit::Change;
 use levee_protocol::api::backup::{
     Accounts, Contents, Put, PutRequest, RANGES_MAX, READER_BYTES_MAX, ReadRequest, ReplaceRequest, Report,
     Resources, ResourcesRequest, VerificationReport,
@@ -27,7 +28,7 @@ use prost::Message as _;
 use serde::de::DeserializeOwned;
 
 use crate::api::context::{ApiResult, Context};
-use crate::api::{internal, partitioned};
+use crate::api::{audit, internal, partitioned};
 use crate::health;
 
 /// A page of resources is closed at this size.
@@ -236,11 +237,16 @@ async fn put(cx: &Context<'_>) -> ApiResult {
     });
     let is_conflict = current.is_some_and(|(_, is_equal)| !is_equal && !overwrite);
     if current.is_none_or(|(_, is_equal)| !is_equal && overwrite) {
-        let (path, user) = (resource.path.join("/"), &cx.client.user);
-        tracing::info!("user {user:?} restores gateway resource {path} of account {account}");
+        let restored = Change { name: resource.path.join("/"), ..Change::new("gateway.restore", "") };
         let revision = current.map_or(0, |(revision, _)| revision);
-        let change = ResourceChange { account, path: resource.path, revision, body: Some(resource.body) };
+        let change = ResourceChange {
+            account: account.clone(),
+            path: resource.path,
+            revision,
+            body: Some(resource.body),
+        };
         resources::change(&cx.jetstream.nodes, change).await?;
+        audit::record(cx, &account, restored);
     }
     Ok(cx.request.endpoint.success(&Put { is_conflict }))
 }

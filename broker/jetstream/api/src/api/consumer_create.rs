@@ -105,7 +105,7 @@ pub(super) async fn create(
         action,
         default_max,
     };
-    let decided = unchanged::decide_consumer(cx.jetstream, led, &command).await;
+    let decided = unchanged::decide_consumer(cx, led, name, &command).await;
     drop((claim, guard));
     let info =
         match decided {

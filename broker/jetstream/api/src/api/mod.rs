@@ -8,6 +8,7 @@
 
 mod account_info;
 mod account_purge;
+mod audit;
 mod backup;
 mod catch_up;
 mod consumer_create;
@@ -192,6 +193,18 @@ pub(crate) fn accept(
                         refusal => refusal,
                     };
                     let answer = match refusal {
+                        None if audit::list::serves(endpoint) => {
+                            let Some(request) = parse(&jetstream, subject) else { return };
+                            Some(
+                                Box::pin(audit::list::respond(
+                                    &jetstream,
+                                    &from,
+                                    request,
+                                    call.payload(item),
+                                ))
+                                .await,
+                            )
+                        }
                         None => answer(&jetstream, &turns, caller, begun, subject, call.payload(item)).await,
                         refusal => refusal,
                     };
@@ -203,7 +216,7 @@ pub(crate) fn accept(
                             &identity.header,
                             &answer,
                         );
-                        audit(&jetstream, &from.account, &client, &call, item, &answer);
+                        advise(&jetstream, &from.account, &client, &call, item, &answer);
                     }
                 });
             }
@@ -245,8 +258,8 @@ fn ignores_wrong_account(
     !responds || jetstream.server.router().account(account).imports_service(subject)
 }
 
-/// Publishes the audit advisory, except for successful message gets, which are as frequent as messages.
-fn audit(
+/// Publishes the API advisory, except for the server's own work and for successful message gets, which are as frequent as messages.
+fn advise(
     jetstream: &JetStream,
     account: &AccountName,
     client: &ClientInfo,
@@ -256,7 +269,7 @@ fn audit(
 ) {
     let subject = call.subject(item);
     let Some(request) = parse(jetstream, subject) else { return };
-    if backup::carries_data(&request) {
+    if !client.is_user() || backup::carries_data(&request) || audit::list::serves(request.endpoint) {
         return;
     }
     if request.endpoint != Endpoint::MessageGet || envelope::is_failure(answer) {
@@ -416,7 +429,13 @@ async fn try_once(
     let endpoint = request.endpoint;
     let answer = match handler_node(jetstream, account, &request) {
         HandlerNode::Here => {
-            handler_outcome(&request, handle(&Context { jetstream, account, client, request, body }).await)
+            let cx = Context { jetstream, account, client, request, body };
+            let intent = audit::Intent::of(&cx).await;
+            let answer = handle(&cx).await;
+            if let Some(intent) = intent {
+                Box::pin(intent.conclude(&cx, &answer)).await;
+            }
+            handler_outcome(&request, answer)
         }
         HandlerNode::At(node) if hops > 0 => {
             let answer = relay_to_peer(jetstream, node, caller, subject, body, hops - 1, turn).await;
@@ -581,6 +600,10 @@ async fn handle(cx: &Context<'_>) -> ApiResult {
         Endpoint::ConsumerUnpin => consumer_unpin::handle(cx),
         Endpoint::ConsumerNext | Endpoint::DirectGet => {
             unreachable!("taken by stream_requests")
+        }
+        // `accept` answers these, with the user's permissions.
+        Endpoint::AccountAudit | Endpoint::StreamAudit | Endpoint::ClusterAudit => {
+            Err(ApiError::bad_request())
         }
         Endpoint::StreamPeerRemove | Endpoint::StreamPeerEvacuate => peers::stream(cx).await,
         Endpoint::ConsumerPeerRemove | Endpoint::ConsumerPeerEvacuate => peers::consumer(cx),

@@ -319,7 +319,7 @@ pub(super) async fn propose(
         let is_new = cx.jetstream.nodes.meta().read(|meta| meta.stored_config(cx.account, &config).is_none());
         count == Count::Omitted && is_new && default_replicas::count_of_new(cx, &config) < config.num_replicas
     };
-    match unchanged::decide_stream(cx.jetstream, &command).await {
+    match unchanged::decide_stream(cx, &command).await {
         // Another request has taken the room. This error makes the dispatcher repeat the request.
         Ok(MetaReply::Rejected(_)) if fits_fewer() => Err(ApiError::not_available()),
         Ok(MetaReply::Rejected(error)) => Err(shortage.explain(error)),

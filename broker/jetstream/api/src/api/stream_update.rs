@@ -28,7 +28,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let turn =
         if reserves_more(cx, &whole) { stream_create::check_reservation(cx, &whole).await? } else { None };
     let (command, shortage) = command(cx, config, count)?;
-    let decided = unchanged::decide_stream(cx.jetstream, &command).await;
+    let decided = unchanged::decide_stream(cx, &command).await;
     drop((turn, guard));
     let must_sync = options.ends_background_fsync();
     let assignment = match decided {

@@ -79,7 +79,7 @@ pub(super) fn is_non_idempotent(request: &Request<'_>) -> bool {
 }
 
 /// Whether a request changes nothing. One that is not listed only gets a more cautious error.
-fn is_read(endpoint: Endpoint) -> bool {
+pub(super) fn is_read(endpoint: Endpoint) -> bool {
     matches!(
         endpoint,
         Endpoint::AccountInfo

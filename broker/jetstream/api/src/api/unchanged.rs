@@ -2,26 +2,26 @@
 //!
 //! Such a request is a linearizable read. The rule runs on the applied state once to see whether a quorum round is worth it, and
 //! again after that round and the writes in flight, which it must not overtake. In every other case the command is proposed,
-//! also if the round fails, so errors are those of the log.
-
-use std::sync::Arc;
+//! also if the round fails, so errors are those of the log. What a proposed command changes goes to the audit log.
 
 use levee_broker_core::consumer::CreateRequest;
 use levee_broker_core::meta::MetaReply;
 use levee_broker_core::stream::{ConsumerCreated, Reply};
 use levee_protocol::command::{MetaCommand, StreamCommand};
+use levee_protocol::ids::ConsumerName;
 use levee_raft::ProposeError;
 use levee_replica::stream::LeaderHandle;
 
-use crate::JetStream;
+use crate::api::audit::declarations;
+use crate::api::context::Context;
 use crate::api::{read_queue, sourcing};
 
 /// The reply to a create or an update of a stream.
 pub(super) async fn decide_stream(
-    jetstream: &JetStream,
+    cx: &Context<'_>,
     command: &MetaCommand,
 ) -> Result<MetaReply, ProposeError> {
-    let meta = jetstream.nodes.meta();
+    let meta = cx.jetstream.nodes.meta();
     let unchanged = || meta.read(|machine| machine.reply_if_unchanged(command));
     if unchanged().is_some()
         && let Some(group) = meta.group()
@@ -31,22 +31,48 @@ pub(super) async fn decide_stream(
     {
         return Ok(reply);
     }
-    meta.propose(command).await
+    let config = || meta.read(|machine| machine.whole_config(cx.account, cx.request.stream).cloned());
+    let old = config();
+    let reply = meta.propose(command).await?;
+    match &reply {
+        MetaReply::Created(stream) => declarations::stream(cx, None, &stream.config),
+        MetaReply::Updated { .. } | MetaReply::Partitions(_) => {
+            if let Some(new) = config() {
+                declarations::stream(cx, old.as_ref(), &new);
+            }
+        }
+        _ => {}
+    }
+    Ok(reply)
 }
 
 /// The reply to a create or an update of a consumer.
 pub(super) async fn decide_consumer(
-    jetstream: &Arc<JetStream>,
+    cx: &Context<'_>,
     led: &LeaderHandle,
+    name: &ConsumerName,
     command: &StreamCommand,
 ) -> Result<Reply, ProposeError> {
     if reply_if_unchanged(led, command).is_some()
-        && read_queue::barrier_for_write(jetstream, led).await
+        && read_queue::barrier_for_write(cx.jetstream, led).await
         && let Some(reply) = reply_if_unchanged(led, command)
     {
         return Ok(reply);
     }
-    led.replica.commit(command).await
+    let durable = || {
+        led.replica.read(|machine, _| {
+            machine.consumer(name).map(|ledger| ledger.config()).filter(|config| config.is_durable()).cloned()
+        })
+    };
+    let old = durable();
+    let reply = led.replica.commit(command).await?;
+    if let (Reply::Consumer(consumer), Some(new)) = (&reply, durable())
+        // Of concurrent creates, only one has created it.
+        && (consumer.created || old.is_some())
+    {
+        declarations::consumer(cx, name, old.as_ref().filter(|_| !consumer.created), &new);
+    }
+    Ok(reply)
 }
 
 fn reply_if_unchanged(led: &LeaderHandle, command: &StreamCommand) -> Option<Reply> {

@@ -27,6 +27,8 @@ struct Client {
     /// Servers of 0.7.0 do not send it, and let all their clients operate a cluster without accounts.
     #[serde(default)]
     is_restricted: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_own_work: bool,
     name: String,
     lang: String,
     version: String,
@@ -34,15 +36,26 @@ struct Client {
 
 /// Describes a client to the server that handles its requests.
 pub(crate) fn encode_client(from: &ClientInfo) -> Vec<u8> {
-    let ClientInfo { cid, remote, kind, user, is_unrestricted, name, lang, version, .. } = from.clone();
+    let ClientInfo { cid, remote, kind, user, is_unrestricted, is_own_work, name, lang, version, .. } =
+        from.clone();
     let (is_websocket, is_restricted) = (kind == ConnectionKind::WebSocket, !is_unrestricted);
-    serde_json::to_vec(&Client { cid, remote, is_websocket, user, is_restricted, name, lang, version })
-        .expect("plain data encodes")
+    serde_json::to_vec(&Client {
+        cid,
+        remote,
+        is_websocket,
+        user,
+        is_restricted,
+        is_own_work,
+        name,
+        lang,
+        version,
+    })
+    .expect("plain data encodes")
 }
 
 /// Decodes the output of `encode_client`.
 pub(crate) fn decode_client(json: &[u8], account: AccountName) -> Option<ClientInfo> {
-    let Client { cid, remote, is_websocket, user, is_restricted, name, lang, version } =
+    let Client { cid, remote, is_websocket, user, is_restricted, is_own_work, name, lang, version } =
         serde_json::from_slice(json).ok()?;
     let kind = if is_websocket { ConnectionKind::WebSocket } else { ConnectionKind::Nats };
     let is_unrestricted = !is_restricted;
@@ -52,6 +65,7 @@ pub(crate) fn decode_client(json: &[u8], account: AccountName) -> Option<ClientI
         kind,
         user,
         is_unrestricted,
+        is_own_work,
         name,
         lang,
         version,

@@ -18,6 +18,7 @@
 //! | `protected` | who may write to a name, also after its stream is gone |
 //! | `protection` | which streams are meant to have a standby |
 //! | `resources` | the documents of the event gateway |
+//! | `audit` | the audit log, and which records it evicts |
 //! | `document_rows` | the rows of resources, protected names and site records |
 //! | `level` | the feature level of the cluster and its streams |
 //! | `moves` | replica moves; node evacuation and removal |
@@ -27,6 +28,7 @@
 //! | [`placement`] | the choice of replicas and a preferred leader |
 //! | `offline` | the offline nodes that get a replica when too few are online |
 
+mod audit;
 pub mod backups;
 mod default_replicas;
 mod document_rows;
@@ -61,6 +63,7 @@ use levee_protocol::time::{Nanos, Timestamp};
 
 use crate::old_rules::Rules;
 
+pub use audit::AuditRecords;
 pub use offline::TooFewOnline;
 pub use partitions::PartitionedStream;
 pub use replacement::Fate;
@@ -97,6 +100,8 @@ pub enum MetaReply {
     RuleSet,
     /// The resource or record was written or deleted.
     ResourceChanged,
+    /// The audit log has the records.
+    Audited,
     /// A new stream.
     Created(Box<StreamAssignment>),
     /// A stream with exactly this configuration exists; nothing changed.
@@ -228,6 +233,7 @@ impl MetaMachine {
             MetaCommand::ChangeSiteRecord(change) => {
                 self.resources.change(log_index, &change.to_resource_change(), self.level)
             }
+            MetaCommand::Audit { records } => Ok(self.audit.append(records)),
             MetaCommand::SetProtectRule { account, rule } => Ok(self.set_protect_rule(account, rule)),
             MetaCommand::Recover { now, lost, holders, gaps } => {
                 let now = self.advance_clock(*now);

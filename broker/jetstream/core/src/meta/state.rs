@@ -11,6 +11,7 @@ use levee_protocol::subject::Trie;
 use levee_protocol::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
+use super::audit::AuditLog;
 use super::document_rows;
 use super::partitions::Records;
 use super::placement::Load;
@@ -47,6 +48,7 @@ pub struct MetaMachine {
     pub(super) site_records: SiteRecords,
     pub(super) protected: ProtectedNames,
     pub(super) partitioned: Records,
+    pub(super) audit: AuditLog,
     streams: BTreeMap<AccountName, BTreeMap<StreamName, StreamAssignment>>,
     /// The stream that captures each subject. Derived from `streams`.
     pub(super) captures: BTreeMap<AccountName, Trie<StreamName>>,
@@ -116,6 +118,7 @@ impl MetaMachine {
             site_records: SiteRecords::default(),
             protected: ProtectedNames::default(),
             partitioned: Records::default(),
+            audit: AuditLog::default(),
             streams: BTreeMap::new(),
             captures: BTreeMap::new(),
             groups: BTreeMap::new(),
@@ -346,6 +349,7 @@ impl MetaMachine {
         rows.extend(self.site_records.dirty_rows());
         rows.extend(self.protected.dirty_rows());
         rows.extend(self.partitioned.dirty_rows());
+        rows.extend(self.audit.dirty_rows());
         let streams = std::mem::take(&mut self.dirty_streams);
         let nodes = std::mem::take(&mut self.dirty_nodes);
         if std::mem::take(&mut self.dirty_counters) || !streams.is_empty() || !nodes.is_empty() {
@@ -378,6 +382,7 @@ impl MetaMachine {
         rows.extend(self.site_records.all_rows());
         rows.extend(self.protected.all_rows());
         rows.extend(self.partitioned.all_rows(self.level));
+        rows.extend(self.audit.all_rows());
         rows
     }
 
@@ -411,6 +416,7 @@ impl MetaMachine {
                 }
                 RowKind::MetaResource => document_rows::load(&mut machine, &value)?,
                 RowKind::MetaPartitioned => machine.partitioned.insert(from_value(row.kind, &value)?),
+                RowKind::MetaAudit => drop(machine.audit.records.insert(from_value(row.kind, &value)?)),
                 RowKind::State
                 | RowKind::Subject
                 | RowKind::Consumer

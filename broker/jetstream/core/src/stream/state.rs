@@ -512,6 +512,7 @@ impl Loading {
             | RowKind::MetaStream
             | RowKind::MetaNode
             | RowKind::MetaResource
+            | RowKind::MetaAudit
             | RowKind::MetaPartitioned => {
                 return Err(Undecodable(format!("{kind:?} row in a stream's state")));
             }

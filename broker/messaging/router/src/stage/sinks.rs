@@ -182,5 +182,11 @@ fn importer(client: &ClientInfo, slot: &SinkSlot) -> Arc<ClientInfo> {
     let imported_from =
         slot.origin.clone().map(|account| ImportOrigin { account, permissions: client.permissions.clone() });
     let unknown = ClientInfo::new(origin, slot.account.clone());
-    Arc::new(ClientInfo { cid: client.cid, kind: client.kind, imported_from, ..unknown })
+    Arc::new(ClientInfo {
+        cid: client.cid,
+        kind: client.kind,
+        is_own_work: client.is_own_work,
+        imported_from,
+        ..unknown
+    })
 }

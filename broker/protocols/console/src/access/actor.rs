@@ -3,15 +3,16 @@
 //! The session stores no choice, because tabs share it, and each must act in the account that it shows.
 
 use std::fmt::Arguments;
-use std::net::IpAddr;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use axum::extract::FromRequestParts;
 use http::request::Parts;
 use levee_auth::account_access::log_change;
 use levee_gateway::{Client, Problem};
+use levee_router::ConnectionKind;
 
-use super::{Viewer, peer, unauthorized};
+use super::{Viewer, remote, unauthorized};
 use crate::console::{Console, forbidden};
 
 const ACCOUNT_HEADER: &str = "levee-account";
@@ -23,7 +24,7 @@ pub(crate) struct Actor {
     pub(crate) client: Arc<Client>,
     /// In the user's own account, for requests about the whole cluster.
     pub(crate) own: Arc<Client>,
-    address: Option<IpAddr>,
+    address: Option<SocketAddr>,
 }
 
 impl Actor {
@@ -36,13 +37,20 @@ impl Actor {
                 .enter(&own, name)
                 .ok_or_else(|| forbidden("levee.account_access does not grant the user this account"))?,
         };
-        Ok(Self { client, own, address: peer(request) })
+        Ok(Self { client, own, address: remote(request) })
+    }
+
+    /// One of its clients for a change, whose audit records then name the request's address and the console.
+    pub(crate) fn audited(&self, client: &Arc<Client>) -> Arc<Client> {
+        let connect = |address| client.connected_from(address, ConnectionKind::Other("console"));
+        self.address.map_or_else(|| Arc::clone(client), connect)
     }
 
     /// Logs a change before it is made, if it is in another account than the user's own.
     pub(crate) fn log(&self, change: Arguments<'_>) {
         if self.client.account() != self.own.account() {
-            let address = self.address.map(|address| address.to_string()).unwrap_or_default();
+            let address =
+                self.address.map(|address| address.ip().to_canonical().to_string()).unwrap_or_default();
             let connection = format!("{address} - web console");
             let change: String = change.to_string().chars().take(LOGGED_CHARS_MAX).collect();
             log_change(&connection, &self.own.identity.user, self.client.account(), &change);

@@ -7,7 +7,7 @@ pub(crate) mod login;
 mod policy;
 mod sessions;
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use axum::extract::{ConnectInfo, FromRequestParts};
@@ -75,8 +75,12 @@ impl FromRequestParts<Arc<Console>> for User {
     }
 }
 
+fn remote(request: &Parts) -> Option<SocketAddr> {
+    request.extensions.get::<ConnectInfo<ConnectionSlot>>().map(|slot| slot.0.0.remote())
+}
+
 fn peer(request: &Parts) -> Option<IpAddr> {
-    request.extensions.get::<ConnectInfo<ConnectionSlot>>().map(|slot| slot.0.0.remote().ip().to_canonical())
+    remote(request).map(|remote| remote.ip().to_canonical())
 }
 
 fn unauthorized(detail: &str) -> Problem {

@@ -14,7 +14,8 @@ use levee_events::resource::Start;
 use levee_gateway::{Problem, Source};
 use levee_kafka_wire::names::stream_of_topic;
 use levee_kafka_wire::permission;
-use levee_kafka_wire::report::{GroupDetail, GroupPosition, GroupRequest, GroupResponse};
+use levee_kafka_wire::report::{GroupDetail, GroupPosition, GroupRequest, GroupResponse, group_reset};
+use levee_meta::audit;
 use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::ids::AccountName;
 use levee_protocol::topic::{GROUPS_STREAM, partition_name};
@@ -86,7 +87,7 @@ pub(crate) async fn reset(
     let start = start.ok_or_else(|| Problem::bad_request("to: expected all, new or an RFC 3339 time"))?;
     let stream = stream_of_topic(&topic).ok_or_else(|| Problem::not_found("topic", &topic))?;
     actor.log(format_args!("reset group {group:?} in topic {topic:?} to {to:?}"));
-    let client = actor.client;
+    let client = actor.audited(&actor.client);
     // As for a commit of a Kafka client.
     client.require_api(Endpoint::ConsumerCreate, &[&stream, "kafka"])?;
     let request = GroupRequest { account: client.account().to_string(), name: group, reset: None };
@@ -108,7 +109,9 @@ pub(crate) async fn reset(
     if offsets.is_empty() {
         return Err(Problem::bad_request("the group does not read this topic"));
     }
+    let (server, change) = (&jetstream.server, group_reset(&request.name, &topic, &offsets));
     ask(&console, GroupRequest { reset: Some((topic, offsets)), ..request }, false).await?;
+    audit::record(server, client.account(), audit::actor(server, client.streams.client()), change).await;
     Ok(StatusCode::NO_CONTENT)
 }
 

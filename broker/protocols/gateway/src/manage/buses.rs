@@ -72,7 +72,7 @@ impl Resource for LiveBus {
                 return Err(Problem::conflict(Invalid::at("bindings", detail)));
             }
         }
-        let own = request.own_client();
+        let own = request.client.privileged();
         let config =
             own.streams.call_if_exists(&call::stream_info(&bus.stream)).await?.map(|info| info.config);
         // An operator may have changed the stream's settings.
@@ -116,7 +116,7 @@ impl Resource for LiveBus {
         let bus = &node.bus.value.rules;
         request.check_writable(&bus.stream).await?;
         // The resource goes last, so that the request can be repeated after a failure.
-        let own = request.own_client();
+        let own = request.client.privileged();
         let streams = owned_streams::created_by(gateway, node, client);
         if !streams.contains(&bus.stream) {
             for name in node.schedules.keys() {

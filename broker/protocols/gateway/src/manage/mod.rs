@@ -13,6 +13,7 @@ pub(crate) mod tokens;
 pub(crate) mod triggers;
 mod types;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use axum::body::Body;
@@ -23,12 +24,13 @@ use http::{HeaderMap, StatusCode, header};
 use levee_auth::LoginRecord;
 use levee_events::json;
 use levee_events::resource::{HookSpec, SPEC_BYTES_MAX, Schedule, Trigger, TypeSpec, secrets};
-use levee_meta::resources;
+use levee_meta::{audit, resources};
+use levee_protocol::api::audit::Change as AuditedChange;
 use levee_protocol::command::meta::ResourceChange;
 use serde_json::{Map, Value};
 
 use crate::access::author::TAKE_OVER;
-use crate::access::{Caller, Client};
+use crate::access::{Client, Manager};
 use crate::catalog::{self, BUSES, BusNode, Document, Entry, LiveBus, Snapshot};
 use crate::gateway::Gateway;
 use crate::keys::Key;
@@ -44,7 +46,7 @@ pub(crate) fn routes(document: &mut Value) -> Router<Arc<Gateway>> {
         .merge(resource::routes::<Schedule>(document))
 }
 
-type Parts = (State<Arc<Gateway>>, Caller, Path<Vec<String>>, HeaderMap);
+type Parts = (State<Arc<Gateway>>, Manager, Path<Vec<String>>, HeaderMap);
 
 /// A request for a resource, or for a collection of them.
 struct Request {
@@ -59,7 +61,7 @@ struct Request {
 impl Request {
     /// Each parameter of the path follows a segment of `collection`.
     async fn new(collection: &[&str], parts: Parts) -> Result<Self, Problem> {
-        let (State(gateway), Caller(client), Path(names), headers) = parts;
+        let (State(gateway), Manager(client), Path(names), headers) = parts;
         let catalog = catalog::current(&gateway).await?;
         let (mut path, mut names) = (Vec::new(), names.into_iter());
         for &segment in collection {
@@ -79,9 +81,13 @@ impl Request {
         self.catalog.bus(self.client.account(), &self.path[1])
     }
 
-    /// The gateway's own client in the user's account.
-    fn own_client(&self) -> Arc<Client> {
-        self.gateway.settings().access.own_client(self.client.account())
+    /// The stream of the bus that the resource is or belongs to, given the resource's spec.
+    fn stream(&self, spec: &Value) -> Option<String> {
+        let bus = if self.path[0] == BUSES { &self.path[1] } else { spec["bus"].as_str()? };
+        // The request may have created or deleted the bus.
+        let catalogs = [&self.catalog, &self.gateway.catalog.snapshot()];
+        let node = catalogs.iter().find_map(|catalog| catalog.find_bus(self.client.account(), bus));
+        node.map(|node| node.bus.value.rules.stream.clone())
     }
 
     /// Whether a `PUT` of this spec only asks for the resource to exist. With `If-Match`, it replaces what its sender has read.
@@ -200,7 +206,7 @@ impl<'a, T> Change<'a, T> {
         if let Some(unchanged) = self.existing.filter(is_unchanged) {
             return Ok(shown(unchanged));
         }
-        self.commit(Some(serde_json::to_string(&document).expect("JSON encodes"))).await?;
+        self.commit(Some(&document)).await?;
 
         let revision = gateway
             .jetstream
@@ -216,13 +222,35 @@ impl<'a, T> Change<'a, T> {
         Ok(StatusCode::NO_CONTENT.into_response())
     }
 
-    async fn commit(&self, body: Option<String>) -> Result<(), Problem> {
+    async fn commit(&self, document: Option<&Document>) -> Result<(), Problem> {
         let Request { gateway, client, path, .. } = self.request;
         let revision = self.existing.map_or(0, |existing| existing.revision);
+        let body = document.map(|document| serde_json::to_string(document).expect("JSON encodes"));
         let change = ResourceChange { account: client.account().clone(), path: path.clone(), revision, body };
         resources::change(&gateway.jetstream.nodes, change).await?;
         catalog::refreshed(gateway).await;
+        let (server, audited) = (&gateway.jetstream.server, self.audited(document));
+        audit::record(server, client.account(), audit::actor(server, client.streams.client()), audited).await;
         Ok(())
+    }
+
+    /// The change for the audit log. It names the fields that differ, but not their values, which may be secrets.
+    fn audited(&self, new: Option<&Document>) -> AuditedChange {
+        let old = self.existing.map(|existing| &existing.document);
+        let (action, detail) = match (old, new) {
+            (_, None) => ("gateway.delete", String::new()),
+            (None, Some(_)) => ("gateway.create", String::new()),
+            (Some(old), Some(new)) => {
+                let fields =
+                    [old, new].into_iter().filter_map(|one| one.spec.as_object()).flat_map(Map::keys);
+                let changed = fields.map(String::as_str).filter(|field| old.spec[field] != new.spec[field]);
+                let changed: BTreeSet<&str> =
+                    changed.chain((old.user != new.user).then_some("author")).collect();
+                ("gateway.update", Vec::from_iter(changed).join(", "))
+            }
+        };
+        let stream = new.or(old).and_then(|document| self.request.stream(&document.spec)).unwrap_or_default();
+        AuditedChange { name: self.request.path.join("/"), detail, ..AuditedChange::new(action, &stream) }
     }
 }
 

@@ -127,9 +127,9 @@ impl Sink for Bridge {
             issued: session.and_then(|own| own.issued.clone()),
             ..Identity::unrestricted(from.account.clone(), from.user.clone())
         };
-        let bridge = self.clone();
+        let (bridge, from) = (self.clone(), Arc::clone(from));
         let task = tasks::spawn("gateway request", async move {
-            let client = Client::new(&bridge.gateway.sessions, identity);
+            let client = Client::for_sender(&bridge.gateway.sessions, identity, &from);
             for item in batch.items.iter().filter(|item| !batch.reply(item).is_empty()) {
                 let response = bridge.respond(&client, batch.payload(item)).await;
                 let response = response

@@ -15,7 +15,7 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::description::{Description, describe};
 use super::{Change, Parts, Request, read_spec, with_etag};
-use crate::access::Caller;
+use crate::access::Manager;
 use crate::catalog::{BUSES, Entry};
 use crate::gateway::Gateway;
 use crate::problem::Problem;
@@ -93,7 +93,7 @@ async fn get<R: Resource>(parts: Parts) -> Result<Response, Problem> {
 }
 
 async fn put<R: Resource>(parts: Parts, query: Query<R::Query>, body: Body) -> Result<Response, Problem> {
-    let (State(gateway), Caller(client), Path(names), headers) = &parts;
+    let (State(gateway), Manager(client), Path(names), headers) = &parts;
     R::check_name(names.last().map_or("", String::as_str))?;
     let spec = read_spec(gateway, client, headers, body).await?;
     R::put(&Request::new(R::DESCRIPTION.collection, parts).await?, query.0, spec).await

@@ -59,7 +59,7 @@ impl Resource for Schedule {
         if let Some(same) = change.keep_author(query.keep_author, &json!(spec))? {
             return Ok(same);
         }
-        let own = request.own_client();
+        let own = request.client.privileged();
         if existing.is_none() {
             schedule::provide(&own, live, name, &spec, gateway.sessions.now()).await?;
         }
@@ -75,7 +75,8 @@ impl Resource for Schedule {
         let request = change.request;
         let response = change.delete().await?;
         // The consumer goes last, because a running schedule would create it again.
-        schedule::delete_consumer(&request.own_client(), &request.bus()?.bus.value, request.name()).await?;
+        schedule::delete_consumer(&request.client.privileged(), &request.bus()?.bus.value, request.name())
+            .await?;
         Ok(response)
     }
 }

@@ -75,7 +75,7 @@ impl Resource for Trigger {
         let mut change = Change::begin(request, existing)?.with_author()?;
         request.check_writable(&node.bus.value.rules.stream).await?;
         secrets::restore(&mut spec, existing.map(|existing| &existing.document.spec))?;
-        let own = request.own_client();
+        let own = request.client.privileged();
         let same = change.keep_author(query.keep_author, &spec)?;
         let author = match change.of_other_author() {
             Some(kept) => gateway.settings().access.on_behalf_of(client.account(), kept).await,
@@ -128,7 +128,7 @@ impl Resource for Trigger {
         let request = change.request;
         let bus = &request.bus()?.bus.value;
         request.check_writable(&bus.rules.stream).await?;
-        consumer::delete(&request.own_client(), bus, request.name()).await?;
+        consumer::delete(&request.client.privileged(), bus, request.name()).await?;
         change.delete().await
     }
 }

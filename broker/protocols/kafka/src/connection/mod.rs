@@ -30,6 +30,7 @@ pub(crate) use self::unread::UnreadBytes;
 use crate::api::fetch::Fetcher;
 use crate::api::produce::Producer;
 use crate::error::Code;
+use crate::groups::LastCommit;
 use crate::server::Server;
 use crate::user::User;
 use crate::{Settings, api, brokers};
@@ -125,6 +126,7 @@ async fn run(
     let account = server.account(&client.info().account);
     account.metrics.connections.increment(1);
     let user = Arc::new(User {
+        last_commit: LastCommit::default(),
         server,
         account,
         client: client.info().clone(),

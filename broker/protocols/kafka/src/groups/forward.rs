@@ -25,6 +25,7 @@ use levee_router::outbound::TrafficCount;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
+use super::audit::{Intent, LastCommit};
 use super::driver::Call;
 use super::{ask, coordinator, encode};
 use crate::connection::Reply;
@@ -62,6 +63,9 @@ struct Forwarded {
     rights: Option<Rights>,
     /// The request frame, in Base64.
     frame: String,
+    /// Set if the coordinator's server is to record the request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    audit: Option<Intent>,
 }
 
 /// The parts of a user's permissions that decide about publishes. Only the coordinator knows which topics a response names.
@@ -89,7 +93,12 @@ impl Rights {
 
 /// The coordinator's reply. `None` if it cannot be reached, and for the requests of members and producers, which follow
 /// the coordinator themselves.
-pub(super) async fn to_coordinator(user: &User, header: &Header, request: &Request) -> Option<Reply> {
+pub(super) async fn to_coordinator(
+    user: &User,
+    header: &Header,
+    request: &Request,
+    audit: Option<Intent>,
+) -> Option<Reply> {
     let frame = match request {
         Request::OffsetFetch(body) => frame(header, body),
         Request::OffsetCommit(body) if body.generation_id_or_member_epoch < 0 => frame(header, body),
@@ -109,6 +118,7 @@ pub(super) async fn to_coordinator(user: &User, header: &Header, request: &Reque
             account: account.name.as_str().to_owned(),
             rights: user.client.permissions.as_deref().map(Rights::of),
             frame: STANDARD.encode(frame),
+            audit,
         };
         peers.call(leader, ForwardRpc, Json(forwarded), TIMEOUT).await.ok()?
     };
@@ -139,7 +149,10 @@ pub(crate) fn serve_forwarded(server: &Arc<Server>) {
 }
 
 /// Never forwards again, so a request cannot circle between servers that disagree about the leader.
-async fn respond(server: Arc<Server>, Forwarded { account, rights, frame }: Forwarded) -> Option<Bytes> {
+async fn respond(
+    server: Arc<Server>,
+    Forwarded { account, rights, frame, audit }: Forwarded,
+) -> Option<Bytes> {
     let account = server.account(&AccountName::parse(&account).ok()?);
     let queue = coordinator(&server, &account)?;
     let request::Request { header, body } = request::decode(STANDARD.decode(frame).ok()?.into()).ok()?;
@@ -154,8 +167,23 @@ async fn respond(server: Arc<Server>, Forwarded { account, rights, frame }: Forw
     };
     let permissions = rights.map(|rights| Arc::new(rights.compile()));
     let client = ClientInfo { permissions, ..ClientInfo::internal(account.name.clone()) };
-    let user = Arc::new(User { server, account, client, max_payload: 0, listener: String::new() });
-    let response =
-        ask(&queue, |respond| Call::Client { user, header: header.clone(), request, respond }).await?;
+    let user = Arc::new(User {
+        server,
+        account,
+        client,
+        max_payload: 0,
+        listener: String::new(),
+        last_commit: LastCommit::default(),
+    });
+    let response = ask(&queue, |respond| Call::Client {
+        user: Arc::clone(&user),
+        header: header.clone(),
+        request,
+        respond,
+    })
+    .await?;
+    if let Some(intent) = audit {
+        intent.conclude(&user, &response);
+    }
     Some(encode(&header, &response).ok()?.into_bytes())
 }

@@ -10,8 +10,10 @@
 //! | `forward` | the requests of admin clients that reach another server |
 //! | `lag` | how far each group is behind |
 //! | `losses` | what retention has removed ahead of each group |
+//! | `audit` | what the audit log records of groups |
 //! | `console` | the requests of the web console |
 
+mod audit;
 mod awaited_offsets;
 mod catalog;
 mod console;
@@ -42,6 +44,8 @@ use levee_runtime::{clock, tasks};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
+use self::audit::Intent;
+pub(crate) use self::audit::LastCommit;
 use self::awaited_offsets::AwaitedOffsets;
 pub(crate) use self::console::serve_console;
 use self::driver::Call;
@@ -143,12 +147,16 @@ pub(crate) async fn respond(user: Arc<User>, header: Header, request: Request) -
         Request::EndTxn(request) => account.groups.awaited_offsets.end_wait(&request.transactional_id),
         _ => {}
     }
+    let intent = Intent::of(&user, &request);
     let Some(queue) = coordinator(&user.server, &account) else {
-        return Box::pin(respond_without_coordinator(&user, &header, &request)).await;
+        return Box::pin(respond_without_coordinator(&user, &header, &request, intent)).await;
     };
     let refusal = refusal(&header, &request);
-    let call = |respond| Call::Client { user, header: header.clone(), request, respond };
+    let call = |respond| Call::Client { user: Arc::clone(&user), header: header.clone(), request, respond };
     let response = ask(&queue, call).await.unwrap_or(refusal);
+    if let Some(intent) = intent {
+        intent.conclude(&user, &response);
+    }
     let mut reply = encode(&header, &response)?;
     if matches!(response, Response::AddOffsetsToTxn(added) if added.error_code == 0) {
         reply.offsets_overdue = announcer.map(|id| awaited_offsets::begin_wait(account, id));
@@ -167,7 +175,7 @@ async fn fetch_offsets(user: &Arc<User>, header: &Header, request: &Request) -> 
             if let Some(response) = ask(&queue, call).await {
                 return encode(header, &response);
             }
-        } else if let Some(reply) = forward::to_coordinator(user, header, request).await {
+        } else if let Some(reply) = forward::to_coordinator(user, header, request, None).await {
             return Ok(reply);
         }
         tokio::time::sleep(ELECTION_POLL).await;
@@ -179,10 +187,12 @@ async fn respond_without_coordinator(
     user: &User,
     header: &Header,
     request: &Request,
+    intent: Option<Intent>,
 ) -> Result<Reply, Closed> {
-    if let Some(reply) = forward::to_coordinator(user, header, request).await {
+    if let Some(reply) = forward::to_coordinator(user, header, request, intent).await {
         return Ok(reply);
     }
+    user.last_commit.forget();
     let is_elsewhere = !store::is_leaderless(&user.server, &user.account.name);
     match request {
         Request::ListGroups(_) if is_elsewhere => Reply::new(header, &ListGroupsResponse::default()),

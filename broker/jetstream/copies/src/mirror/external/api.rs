@@ -40,7 +40,8 @@ pub(super) struct Response {
 }
 
 fn user(account: &AccountName) -> LocalUser {
-    LocalUser { client: ClientInfo::internal(account.clone()), domain_prefix: None, max_payload: BYTES_MAX }
+    let client = ClientInfo { is_own_work: true, ..ClientInfo::internal(account.clone()) };
+    LocalUser { client, domain_prefix: None, max_payload: BYTES_MAX }
 }
 
 impl OriginApi {
