@@ -25,7 +25,7 @@ const GROUPS: [(&str, &[&str]); 5] = [
         "Commands to operate a cluster",
         &["status", "server", "reload", "rebalance", "upgrade", "site", "backup"],
     ),
-    ("Commands to diagnose and repair", &["support", "scrub", "skip", "recover", "store"]),
+    ("Commands to diagnose and repair", &["audit", "support", "scrub", "skip", "recover", "store"]),
     ("Commands about this program", &["version", "completions", "man-pages"]),
 ];
 
@@ -33,6 +33,8 @@ const GROUPS: [(&str, &[&str]); 5] = [
 const EXAMPLES: &[&str] = &[
     "levee apply -f streams.yaml --dry-run",
     "levee apply -f streams.yaml",
+    "levee audit --stream ORDERS --since 24h",
+    "levee audit --by ann --json",
     "levee backup create --to s3://backups/prod",
     "levee backup list --from s3://backups/prod",
     "levee backup prune --from s3://backups/prod --keep-last 7",

@@ -5,6 +5,7 @@
 mod allocator;
 mod api_error;
 mod apply;
+mod audit;
 mod backup;
 mod certs;
 mod check;
@@ -80,6 +81,7 @@ enum Command {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true, hide = true)]
         flags: Vec<String>,
     },
+    Audit(Box<audit::Audit>),
     #[command(subcommand)]
     Backup(Box<backup::Backup>),
     Check(Box<check::Check>),
@@ -236,6 +238,7 @@ fn run_command() -> ExitCode {
         Some(Command::Skip(skip)) => skip.run(),
         Some(Command::Store(store)) => store.run(),
         Some(Command::Tier(tier)) => tier.run(),
+        Some(Command::Audit(audit)) => audit.run(),
         Some(Command::Lanes(lanes)) => lanes.run(),
         Some(Command::Trace(trace)) => trace.run(),
         Some(Command::Upgrade(upgrade)) => upgrade.run(),
