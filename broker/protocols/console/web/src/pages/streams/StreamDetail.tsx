@@ -13,6 +13,7 @@ import { useQuery } from "../../lib/query";
 import { href, useRoute } from "../../lib/router";
 import { DeadLetterLinks } from "../consumers/deadLetters";
 import { HeldBack } from "../kafka/Transactions";
+import { Audit } from "./Audit";
 import { DeleteDialog, PurgeDialog, StepDownDialog } from "./dialogs";
 import { StreamCharts } from "./history";
 import { Partitions } from "./Partitions";
@@ -214,6 +215,7 @@ function Details({ stream }: { stream: Stream }) {
         </div>
         <StreamSettings stream={stream} />
       </div>
+      <Audit stream={stream} />
     </>
   );
 }
