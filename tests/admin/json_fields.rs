@@ -53,6 +53,8 @@ async fn commands_keep_their_fields_on_a_healthy_server() -> Result<()> {
     }
     fields.poll(&server, "status", "", r#""lag":{"P""#).await?;
     fields.run(&server, "skip", "P --dry-run").await?;
+    fields.run(&server, "erase", "S --subject none --dry-run").await?;
+    fields.run(&server, "erase", "S --subject none --yes").await?;
     fields.run(&server, "option list", "P").await?;
     fields.poll(&server, "audit", "", "consumer.create").await?;
     fields.run(&server, "scrub", "S").await?;

@@ -1,5 +1,6 @@
 """What happened to an event, and sending it again by a resend or a redrive."""
 
+import asyncio
 import json
 
 import pytest
@@ -187,3 +188,29 @@ async def test_a_returned_event_survives_when_its_trigger_skips_others(node, sin
 
     await consumer("PAUSE")
     assert [delivery.id for delivery in await sink.wait(2)] == ["1", "1"]
+
+
+@on_both_kinds
+@pytest.mark.usefixtures("without_hold")
+async def test_an_erasure_takes_the_attempts_and_dead_letters_of_its_events_and_keeps_the_others(node, sink):
+    sink.respond = lambda delivery: web.Response(status=400, text=f"refused {delivery.headers['ce-type']}")
+    await record(node)
+    await node.create(TRIGGERS + "t", {"sink": sink.url, "delivery": {"retry": 0}})
+    # Attempts with the same id share a subject, and so usually a message.
+    await asyncio.gather(*(node.send(event("1", type=name, source=f"/{name}")) for name in ("ann", "bob")))
+
+    async def recorded(stream):
+        return json.dumps(await node.messages(stream))
+
+    async def has_both():
+        attempts = await recorded("ATTEMPTS_orders")
+        return "refused ann" in attempts and "refused bob" in attempts and await stored(node, "DEAD_orders") == 2
+
+    await until(has_both)
+
+    receipt = await node.levee("erase", "BUS_orders", "--subject", "bus.orders.ann", "--yes")
+
+    assert "DEAD_orders: dead letters from bus.orders.ann: 1 removed" in receipt
+    attempts = await recorded("ATTEMPTS_orders")
+    assert "refused ann" not in attempts and "refused bob" in attempts
+    assert [await stored(node, name) for name in ("BUS_orders", "DEAD_orders")] == [1, 1]

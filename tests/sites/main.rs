@@ -7,6 +7,7 @@ mod application;
 mod commands;
 mod compression;
 mod dev;
+mod erase;
 mod faults;
 mod gaps;
 mod histories;

@@ -2,9 +2,11 @@
 
 use anyhow::{Context as _, Result, ensure};
 use levee_tests::client::{api, holders, lead};
+use levee_tests::sites::Output;
 use levee_tests::tier::ObjectStore;
 use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::{Value, json};
+use tokio::process::Command;
 
 use crate::fixture::{COUNT, Tiered};
 
@@ -42,6 +44,24 @@ async fn secure_delete_retention_purge_and_deletion_remove_objects_from_s3() -> 
 #[tokio::test]
 async fn secure_delete_retention_purge_and_deletion_remove_objects_from_a_directory() -> Result<()> {
     removals(&Tiered::start(ObjectStore::directory()?, 1).await?).await
+}
+
+#[tokio::test]
+async fn an_erasure_rewrites_the_objects_that_still_have_purged_messages() -> Result<()> {
+    let tiered = Tiered::start(ObjectStore::directory()?, 1).await?;
+    let stream = tiered.filled("S").await?;
+    let subject = stream.subject(5);
+    stream.api("PURGE", json!({ "filter": subject })).await?;
+    let purged = tiered.settled_objects(stream).await?;
+
+    let mut command = Command::new(tiered.cluster.program().path());
+    command.args(["erase", "S", "--subject", &subject, "--yes", "--server", &tiered.cluster.node(0).url()]);
+    let receipt = Output::of(&mut command).await?.success()?;
+
+    ensure!(receipt.contains("  rewritten in the object store"), "{receipt}");
+    let erased = tiered.settled_objects(stream).await?;
+    ensure!(erased.iter().all(|name| !purged.contains(name)), "{purged:?} became {erased:?}");
+    stream.check_replay((1..=COUNT).filter(|seq| stream.subject(*seq) != subject)).await
 }
 
 async fn removals(tiered: &Tiered) -> Result<()> {

@@ -7,7 +7,10 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Arc;
 
+use levee_protocol::api::erasure::Selection;
 use levee_protocol::ids::{GroupId, Seq};
+use levee_protocol::record::BlockBuilder;
+use levee_protocol::time::Timestamp;
 use levee_storage::{Batch, Durability, Options, Storage};
 use tempfile::TempDir;
 
@@ -246,4 +249,41 @@ fn a_wipe_reaches_dead_segments_that_wait_for_reuse_or_are_partly_overwritten() 
     assert_eq!(kinds_containing(dir.path(), SECRET), [""; 0]);
     let stream = Stream::open(&storage(dir.path()));
     assert!(stream.scan(0) == [(stream.last_seq - 1, large("kept"))]);
+}
+
+/// Stores a block whose second message is the secret on this subject, and removes that. The block stays, because most of it is live.
+fn remove_amid_others(stream: &mut Stream, subject: &str, text: &str) -> u64 {
+    let mut block = BlockBuilder::default();
+    for (subject, payload) in [("bob", "before"), (subject, text), ("bob", "after"), ("bob", "last")] {
+        block.push(subject.as_bytes(), b"", payload.as_bytes());
+    }
+    let index = stream.publish_block(&block.finish(Timestamp(1)));
+    stream.remove(stream.last_seq - 2, stream.last_seq - 2);
+    index
+}
+
+#[test]
+fn a_bulk_erasure_overwrites_the_selected_messages_that_were_removed_earlier_also_after_a_restart() {
+    const OTHER: &str = "Hy5&pL8@cN3^bR6*";
+    let dir = tempfile::tempdir().unwrap();
+    let mut stream = Stream::open(&storage(dir.path()));
+    remove_amid_others(&mut stream, "ann", SECRET);
+    remove_amid_others(&mut stream, "ann", &large(SECRET));
+    let index = remove_amid_others(&mut stream, "carl", &large(OTHER));
+    stream.clean();
+    let others = stream.scan(0);
+    assert!(!kinds_containing(dir.path(), SECRET).is_empty());
+
+    stream.messages.erase_removed(index + 1, vec![Selection::of_subject("ann")]);
+    stream.checkpoint();
+    drop(stream);
+    let stream = Stream::open(&storage(dir.path()));
+    assert!(stream.messages.is_erasing().unwrap());
+    assert_eq!(stream.messages.purge_wanted(), Some(index));
+    stream.clean();
+
+    wait_until("the erasure has ended", || !stream.messages.is_erasing().unwrap());
+    assert!(kinds_containing(dir.path(), SECRET).is_empty());
+    assert!(!kinds_containing(dir.path(), OTHER).is_empty(), "a block without a selected message stays");
+    assert!(stream.scan(0) == others);
 }

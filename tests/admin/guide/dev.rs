@@ -23,6 +23,7 @@ pages! {
     the_tasks_of_options_work: "options.md",
     the_tasks_of_consumers_work: "consumers.md",
     the_task_of_the_audit_log_works: "audit.md",
+    the_task_of_erase_works: "erase.md",
 }
 
 async fn follow(test: &'static str, page: &str) -> Result<()> {

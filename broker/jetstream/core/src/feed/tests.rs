@@ -15,6 +15,7 @@ use crate::meta::recovery::REVISION_JUMP;
 use crate::stream::{PublishReply, Reply};
 use crate::testing::Bench;
 
+mod erasures;
 mod gaps;
 mod leases;
 mod old_levels;
