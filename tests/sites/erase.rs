@@ -246,5 +246,11 @@ async fn only_an_operator_may_erase() -> Result<()> {
 
     erase(&cluster, "O --subject > --user s --password s --yes").await?.success()?;
     assert_eq!(stream.info().await?["state"]["messages"], 0);
+    let records = api_ok(&client, "LEVEE.AUDIT", &json!({ "user": "s" })).await?["records"].take();
+    let record = &records[0];
+    ensure!(
+        record["action"] == "stream.erase" && record["messages"] == 1 && records[1].is_null(),
+        "{records}"
+    );
     Ok(())
 }

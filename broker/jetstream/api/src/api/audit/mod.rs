@@ -37,6 +37,7 @@ const fn action(endpoint: Endpoint) -> Option<&'static str> {
         Endpoint::StreamPurge => "stream.purge",
         Endpoint::MessageDelete => "message.delete",
         Endpoint::SkipLost => "stream.skip",
+        Endpoint::EraseStart => "stream.erase",
         Endpoint::ConsumerDelete => "consumer.delete",
         Endpoint::ConsumerPause => "consumer.pause",
         Endpoint::ConsumerReset => "consumer.reset",
@@ -139,7 +140,8 @@ impl Intent {
                 if has_changed_nothing(endpoint, &response) {
                     return;
                 }
-                change.messages = change.messages.or_else(|| response["purged"].as_u64());
+                let count = if endpoint == Endpoint::EraseStart { "removed" } else { "purged" };
+                change.messages = change.messages.or_else(|| response[count].as_u64());
                 if endpoint == Endpoint::ConsumerPause && response["paused"] == false {
                     (change.action, change.detail) = ("consumer.resume".to_owned(), String::new());
                 }
