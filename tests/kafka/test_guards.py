@@ -202,3 +202,24 @@ def test_a_bus_enforces_its_schemas_on_servers_with_and_without_the_gateway(serv
             == KafkaError.INVALID_RECORD
         )
     )
+
+
+def test_a_topic_is_not_created_automatically_in_place_of_a_stream_that_a_bus_uses(servers):
+    (node,) = servers.start()
+    kafka = Kafka([node])
+    node.create("payments", subjects=["payments.>"])
+    http(node.gateway, "/v1/buses/shop", b"{}", "PUT")
+    http(node.gateway, "/v1/buses/till", b'{"stream": "payments", "subject": "payments.{type}"}', "PUT")
+    for stream in ["BUS_shop", "payments"]:
+        node.api(f"STREAM.DELETE.{stream}")
+
+    def error(topic):
+        return kafka.producer().list_topics(topic, timeout=TIMEOUT).topics[topic].error
+
+    for topic in ["BUS_shop", "DEAD_shop", "ATTEMPTS_shop", "payments"]:
+        assert error(topic).code() == KafkaError.UNKNOWN_TOPIC_OR_PART
+        assert topic not in node.names()
+    until(lambda: error("BUS_other") is None)
+
+    http(node.gateway, "/v1/buses/till", method="DELETE")
+    until(lambda: error("payments") is None)

@@ -117,6 +117,18 @@ impl MetaMachine {
         let bodies = [body(&change.path), change.body.as_deref()];
         bodies.into_iter().flatten().filter_map(|body| stream_of(&change.path, body, of_bus)).collect()
     }
+
+    /// Whether a bus keeps its events, its dead letters or its attempts under this name, whether or not the stream exists.
+    #[must_use]
+    pub fn is_stream_of_bus(&self, account: &AccountName, stream: &str) -> bool {
+        let owner = ["DEAD_", "ATTEMPTS_"].into_iter().find_map(|prefix| stream.strip_prefix(prefix));
+        self.resources_of(account).any(|resource| match &resource.path[..] {
+            [kind, bus] if kind == BUSES => {
+                owner == Some(bus.as_str()) || stream_of_bus(bus, Some(&resource.body)) == stream
+            }
+            _ => false,
+        })
+    }
 }
 
 /// Compares the resources of two sites. `streams` are all streams of the account here.

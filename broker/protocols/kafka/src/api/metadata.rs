@@ -16,7 +16,7 @@ use crate::api::admin::{self, NewTopic};
 use crate::brokers::{Broker, id_of};
 use crate::error::{Code, Refusal};
 use crate::server::Server;
-use crate::topics::{Positions, Topic, is_served, leader_epoch};
+use crate::topics::{Positions, Topic, is_served, leader_epoch, stream_name};
 use crate::user::User;
 
 const NO_BROKER: BrokerId = BrokerId(-1);
@@ -100,6 +100,11 @@ async fn find_or_create(user: &User, name: &str, creations: &mut usize) -> Resul
     let may_create = *creations > 0 && !admin::INTERNAL_TOPICS.contains(&name);
     if is_unknown && may_create && server.stands_by_for(account).is_none() {
         *creations -= 1;
+        // A topic in its place would lack the bus's subjects, and keep a restore from bringing the stream back.
+        let stream = stream_name(name)?;
+        if server.jetstream.nodes.meta().read(|meta| meta.is_stream_of_bus(account, &stream)) {
+            return topic;
+        }
         match admin::create(user, name, NewTopic::default()).await {
             Err(refusal) if refusal.code == Code::RequestTimedOut => {
                 return Err(Code::LeaderNotAvailable.into());
