@@ -5,6 +5,7 @@
 //! | `CONTENTS` | an account | none | [`Contents`] |
 //! | `READ.<stream>` | an account | [`ReadRequest`], protobuf | [`Page`] |
 //! | `REPLACE.<stream>` | an account | [`ReplaceRequest`] | success |
+//! | `MERGE.<stream>` | an account | a [`Block`](crate::record::Block) of at most [`MERGED_MAX`] messages | [`Merged`] |
 //! | `ACCOUNTS` | system | none | [`Accounts`] |
 //! | `ACCOUNT.<account>.<request>` | system | that of the request | that of the request |
 //! | `RESOURCES.<account>` | system | [`ResourcesRequest`] | [`Resources`] |
@@ -24,10 +25,10 @@ use bytes::Bytes;
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
-use crate::api::StreamConfig;
 use crate::api::call::{self, ResponseError};
 use crate::api::schedule::ScheduleMark;
 use crate::api::site::IMPORT_SITE;
+use crate::api::{ApiError, StreamConfig};
 use crate::feed::{ConsumerState, Lineage, RemovedId, Runs, SourcePosition, Sweep, TransactionSummary};
 use crate::ids::GroupId;
 use crate::time::Timestamp;
@@ -37,6 +38,8 @@ use crate::time::Timestamp;
 pub const RESTORING_KEY: &str = "levee.restoring";
 /// The most ranges in a [`Base`].
 pub const RANGES_MAX: usize = 16_384;
+/// The most messages in one request of a merge.
+pub const MERGED_MAX: usize = 2048;
 /// The longest [`ReadRequest::reader`].
 pub const READER_BYTES_MAX: usize = 64;
 /// Begins the description of the error with which a standby defers a cut. A reader that then repeats its
@@ -52,6 +55,15 @@ impl StreamConfig {
     pub fn restoring_from(&self) -> Option<&str> {
         self.standby_of().filter(|site| *site == IMPORT_SITE)?;
         self.metadata.get(RESTORING_KEY).map(String::as_str)
+    }
+
+    /// The limit that the stream would exceed with so many messages and bytes.
+    #[must_use]
+    pub fn exceeded_limit(&self, messages: u64, bytes: u64) -> Option<&'static str> {
+        let limits = [("max_msgs", self.max_msgs, messages), ("max_bytes", self.max_bytes, bytes)];
+        let mut exceeded =
+            limits.into_iter().filter(|(_, limit, size)| *limit > 0 && *size > limit.unsigned_abs());
+        exceeded.next().map(|(name, ..)| name)
     }
 
     /// The stream or partition that this one is to replace, if a restore has staged it.
@@ -98,6 +110,24 @@ pub struct Contents {
 pub struct ReplaceRequest {
     /// The [`group`](super::site::Replication::group) of the staged stream, or of each staged partition.
     pub staged: BTreeSet<GroupId>,
+}
+
+/// What became of the messages that a merge has sent. Feature level 8.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Merged {
+    /// One for each message, in their order.
+    pub messages: Vec<MergedMessage>,
+}
+
+/// What became of one of them.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MergedMessage {
+    /// The stream has it under this sequence.
+    Stored(u64),
+    /// The stream has rejected it.
+    Rejected(ApiError),
 }
 
 /// The accounts that have streams or resources.

@@ -33,6 +33,8 @@ fn of_backup(subject: &str) -> Option<String> {
         ("CONTENTS", "") => Some(Endpoint::StreamNames.target(&[]).subject_under(prefix)),
         ("READ", stream) => Some(Endpoint::StreamSnapshot.target(&[stream]).subject_under(prefix)),
         ("REPLACE", stream) => Some(Endpoint::StreamDelete.target(&[stream]).subject_under(prefix)),
+        // An update could give the stream any messages too, through a transform or a source.
+        ("MERGE", stream) => Some(Endpoint::StreamUpdate.target(&[stream]).subject_under(prefix)),
         ("RESOURCES" | "PUT" | "REPORT", _) => Some(BACKUP_SECRETS.to_owned()),
         _ => None,
     }
@@ -69,6 +71,7 @@ mod tests {
 
         assert_eq!(implied("$JS.API.LEVEE.BACKUP.READ.S").unwrap(), "$JS.API.STREAM.SNAPSHOT.S");
         assert_eq!(implied("$JS.API.LEVEE.BACKUP.REPLACE.S").unwrap(), "$JS.API.STREAM.DELETE.S");
+        assert_eq!(implied("$JS.API.LEVEE.BACKUP.MERGE.S").unwrap(), "$JS.API.STREAM.UPDATE.S");
         assert_eq!(implied("$JS.API.LEVEE.BACKUP.CONTENTS").unwrap(), "$JS.API.STREAM.NAMES");
         assert_eq!(implied("$JS.API.LEVEE.BACKUP.RESOURCES.$G").unwrap(), BACKUP_SECRETS);
         assert_eq!(implied("$JS.API.LEVEE.BACKUP.PUT.$G").unwrap(), BACKUP_SECRETS);

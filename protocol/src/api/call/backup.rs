@@ -4,10 +4,11 @@ use prost::Message as _;
 
 use super::{Call, Target, command, json, typed};
 use crate::api::backup::{
-    Accounts, Contents, Put, PutRequest, ReadRequest, ReplaceRequest, Report, Resources, ResourcesRequest,
-    Verification, VerificationReport,
+    Accounts, Contents, Merged, Put, PutRequest, ReadRequest, ReplaceRequest, Report, Resources,
+    ResourcesRequest, Verification, VerificationReport,
 };
 use crate::api::endpoints::Endpoint;
+use crate::record::Block;
 
 /// The prefix under which the system account makes the requests of a backup or restore in another account.
 #[must_use]
@@ -31,6 +32,12 @@ pub fn backup_read(stream: &str, request: &ReadRequest) -> (Target, Vec<u8>) {
 #[must_use]
 pub fn backup_replace(stream: &str, request: &ReplaceRequest) -> Call<()> {
     command(Endpoint::BackupReplace.target(&[stream]), json(request))
+}
+
+/// Adds messages of a backup to a stream or a partition. Only their ids make a repetition harmless.
+#[must_use]
+pub fn backup_merge(stream: &str, messages: &Block) -> Call<Merged> {
+    typed(Endpoint::BackupMerge, &[stream], messages.as_bytes().to_vec())
 }
 
 /// The accounts that have something to back up.

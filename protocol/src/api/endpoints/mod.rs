@@ -265,6 +265,8 @@ endpoints! {
     BackupRead "LEVEE.BACKUP.READ" Stream Stream Special Anyone "levee_backup_read_response" "";
     /// Replace a stream with the one that a restore has staged for it.
     BackupReplace "LEVEE.BACKUP.REPLACE" Stream Meta Json Anyone "levee_backup_replace_response" "";
+    /// Add messages of a backup to a stream.
+    BackupMerge "LEVEE.BACKUP.MERGE" Stream Stream Special Anyone "levee_backup_merge_response" "";
     /// The accounts that have something to back up.
     BackupAccounts "LEVEE.BACKUP.ACCOUNTS" Nothing Meta Empty System "levee_backup_accounts_response" "";
     /// Make a request of a backup or restore in another account.

@@ -12,8 +12,8 @@ use levee_protocol::api::ApiError;
 use levee_protocol::api::advisory::{Action, ClientInfo};
 use levee_protocol::api::audit::Change;
 use levee_protocol::api::backup::{
-    Accounts, Contents, Put, PutRequest, RANGES_MAX, READER_BYTES_MAX, ReadRequest, ReplaceRequest, Report,
-    Resources, ResourcesRequest, VerificationReport,
+    Accounts, Contents, MERGED_MAX, Merged, Put, PutRequest, RANGES_MAX, READER_BYTES_MAX, ReadRequest,
+    ReplaceRequest, Report, Resources, ResourcesRequest, VerificationReport,
 };
 use levee_protocol::api::call::SUBJECT_START;
 use levee_protocol::api::endpoints::{Endpoint, Request};
@@ -21,8 +21,11 @@ use levee_protocol::api::response::Done;
 use levee_protocol::api::site::IMPORT_SITE;
 use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::{ResourceChange, StreamAssignment};
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::AccountName;
+use levee_protocol::record::Block;
 use levee_protocol::topic::PARTITIONS_MAX;
+use levee_replica::stream::ingest::merging;
 use levee_replica::stream::remote_info;
 use prost::Message as _;
 use serde::de::DeserializeOwned;
@@ -34,11 +37,12 @@ use crate::health;
 /// A page of resources is closed at this size.
 const PAGE_BYTES: usize = 1 << 20;
 /// What a backup and a restore request in an account.
-const IN_ACCOUNTS: [Endpoint; 12] = [
+const IN_ACCOUNTS: [Endpoint; 13] = [
     Endpoint::AccountInfo,
     Endpoint::BackupContents,
     Endpoint::BackupRead,
     Endpoint::BackupReplace,
+    Endpoint::BackupMerge,
     Endpoint::StreamInfo,
     Endpoint::StreamList,
     Endpoint::ConsumerList,
@@ -54,6 +58,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         Endpoint::BackupContents => contents(cx).await,
         Endpoint::BackupRead => read(cx).await,
         Endpoint::BackupReplace => replace(cx).await,
+        Endpoint::BackupMerge => merge(cx).await,
         Endpoint::BackupAccounts => accounts(cx).await,
         Endpoint::BackupAccount => in_account(cx).await,
         Endpoint::BackupResources => export(cx).await,
@@ -68,7 +73,11 @@ pub(super) fn carries_data(request: &Request<'_>) -> bool {
     let endpoint = enclosed(request).map_or(request.endpoint, |(_, endpoint)| endpoint);
     matches!(
         endpoint,
-        Endpoint::SiteImport | Endpoint::BackupRead | Endpoint::BackupResources | Endpoint::BackupPut
+        Endpoint::SiteImport
+            | Endpoint::BackupRead
+            | Endpoint::BackupMerge
+            | Endpoint::BackupResources
+            | Endpoint::BackupPut
     )
 }
 
@@ -154,6 +163,16 @@ async fn replace(cx: &Context<'_>) -> ApiResult {
     let renames: Vec<_> = new.iter().map(|new| remote_info::decided(&cx.jetstream.host, new)).collect();
     try_join_all(renames).await?;
     Ok(cx.request.endpoint.success(&Done::OK))
+}
+
+async fn merge(cx: &Context<'_>) -> ApiResult {
+    cx.jetstream.nodes.meta().read(|meta| meta.require_level("merging a backup", FeatureLevel::V8))?;
+    let block = Block::parse(cx.body.to_vec().into()).ok();
+    let block = block
+        .filter(|block| (1..=MERGED_MAX).contains(&(block.count() as usize)))
+        .ok_or_else(ApiError::bad_request)?;
+    let messages = merging::store(&cx.jetstream.host, &cx.local_leader()?, &block).await?;
+    Ok(cx.request.endpoint.success(&Merged { messages }))
 }
 
 async fn accounts(cx: &Context<'_>) -> ApiResult {

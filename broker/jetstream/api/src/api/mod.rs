@@ -658,6 +658,7 @@ async fn handle(cx: &Context<'_>) -> ApiResult {
         Endpoint::BackupContents
         | Endpoint::BackupRead
         | Endpoint::BackupReplace
+        | Endpoint::BackupMerge
         | Endpoint::BackupAccounts
         | Endpoint::BackupAccount
         | Endpoint::BackupResources

@@ -55,7 +55,7 @@ pub(super) fn peer_outcome(
 
 /// Whether a request is not idempotent, and so must not be retried once executed. Removals and moves would
 /// report nothing left to do, a generated name would create a second consumer, a reset would redeliver what
-/// was delivered since, and two snapshots would arrive interleaved.
+/// was delivered since, two snapshots would arrive interleaved, and a merge could add its messages twice.
 pub(super) fn is_non_idempotent(request: &Request<'_>) -> bool {
     if request.endpoint == Endpoint::ConsumerCreate {
         return request.consumer.is_empty();
@@ -63,6 +63,7 @@ pub(super) fn is_non_idempotent(request: &Request<'_>) -> bool {
     matches!(
         request.endpoint,
         Endpoint::MessageDelete
+            | Endpoint::BackupMerge
             | Endpoint::ConsumerDelete
             | Endpoint::ConsumerReset
             | Endpoint::StreamDelete

@@ -72,7 +72,8 @@ pub fn not_loaded() -> ApiError {
 pub struct Checked(());
 
 impl Checked {
-    /// For a block that brings nothing from outside: the firings of stored schedules, delete markers, and claims.
+    /// For a block that brings nothing from outside: the firings of stored schedules, delete markers, claims, and the
+    /// stream's own messages from a backup.
     pub const NO_NEW_CONTENT: Self = Self(());
 }
 

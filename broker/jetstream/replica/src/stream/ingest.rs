@@ -25,6 +25,7 @@ mod direct;
 pub mod drain;
 pub(super) mod in_flight;
 pub mod internal_publish;
+pub mod merging;
 mod plain;
 pub(crate) mod queue;
 mod refused_chunks;

@@ -49,7 +49,7 @@ pub enum Writer<'a> {
     Publishes(&'a Ingest),
     /// The [runs](crate::log::Run) of a client that connects to the leader and appends whole batches.
     Runs(&'a Ingest),
-    /// A message that the server publishes, such as a dead letter. It waits for a zero-loss standby until the deadline.
+    /// A message that the server publishes, such as a dead letter, or those of a merge. It waits for a zero-loss standby until the deadline.
     Internal(&'a Ingest, Instant),
     /// Scheduled messages, delete markers, and what a mirror or source has fetched. The state machine builds these blocks,
     /// and no client waits for an ack.
