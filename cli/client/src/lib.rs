@@ -17,6 +17,7 @@
 //! | `payload` | the largest request that a connection takes |
 //! | `publish` | publishes with a header block that is sent as it is, and their PubAcks |
 //! | `remedy` | what to do about a failure to connect |
+//! | [`republish`] | the rules for storing a message a second time |
 //!
 //! It does not retry, because only the caller knows whether a request may be repeated.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
@@ -29,6 +30,7 @@ mod lists;
 mod payload;
 mod publish;
 mod remedy;
+pub mod republish;
 
 use std::time::Duration;
 

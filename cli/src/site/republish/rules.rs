@@ -1,40 +1,25 @@
 //! Which diverged messages can be published again, and with which headers.
 
 use anyhow::{Result, bail};
-use levee_protocol::api::site::resources::MQTT_PREFIX;
-use levee_protocol::api::{
-    BucketKind, DiscardPolicy, Rollup, StoredMessage, StreamConfig, StreamInfo, fsync,
-};
+use levee_client::republish::{self, EXPECTED_OF_SUBJECT, ID, ROLLUP};
+use levee_protocol::api::{DiscardPolicy, Rollup, StoredMessage, StreamConfig, StreamInfo, fsync};
 use levee_protocol::record::Record;
 use levee_protocol::time::Timestamp;
 use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
 use levee_protocol::{subject, topic};
 use sha2::{Digest as _, Sha256};
 
-const ID: &str = "Nats-Msg-Id";
-const EXPECTED_OF_SUBJECT: &str = "Nats-Expected-Last-Subject-Sequence";
-const ROLLUP: &str = "Nats-Rollup";
 /// When the message was first stored. It tells a key's republished value from one that an application has written since.
 const TIME: &str = "Levee-Diverged-Time";
-/// The starts of the headers that applied only to the first publish. The last two would mislead the stream's sources and schedules.
-const DROPPED: [&str; 5] =
-    ["Nats-Expected-", "Nats-Batch-", "Nats-Trace-", "Nats-Stream-Source", "Nats-Scheduler"];
 
 /// Fails for a stream whose messages mean something else when they are published later.
 pub(super) fn check_stream(config: &StreamConfig) -> Result<()> {
-    let name = config.name.as_str();
-    let reason = if name.starts_with(MQTT_PREFIX) || name == topic::GROUPS_STREAM {
-        "it holds the state of MQTT or Kafka clients, which have moved on"
-    } else if name == "KV_levee-connect" || config.is_connector_bucket() {
-        "it holds the positions of connectors, which would skip or repeat records"
-    } else if config.bucket_kind() == Some(BucketKind::ObjectStore) {
-        "it is an object store, so put the objects again"
+    let reason = if let Some(reason) = republish::obstacle(config) {
+        reason
     } else if config.subjects.is_empty() {
         "it only copies other streams"
     } else if config.subject_transform.is_some() {
         "it would transform their subjects a second time"
-    } else if config.allow_msg_counter {
-        "they hold the totals of counters"
     } else {
         return Ok(());
     };
@@ -117,19 +102,15 @@ pub(super) fn doubt(
 /// Whether the limits would make room for the diverged messages by removing newer ones. Those up to `fork` are older, and go first.
 pub(super) fn displaces_newer(target: &StreamInfo, diverged: &StreamInfo, fork: u64) -> bool {
     let (config, own, added) = (&target.config, &target.state, &diverged.state);
-    let exceeds = |limit: i64, total: u64| limit > 0 && total > limit.unsigned_abs();
     config.discard == DiscardPolicy::Old
         && (fork + 1).saturating_sub(own.first_seq.0) < added.messages
-        && (exceeds(config.max_msgs, own.messages + added.messages)
-            || exceeds(config.max_bytes, own.bytes + added.bytes))
+        && config.exceeded_limit(own.messages + added.messages, own.bytes + added.bytes).is_some()
 }
 
 /// Whether the message replaces, or builds on, the last one of its subject.
 pub(super) fn has_key(config: &StreamConfig, message: &Record) -> bool {
     let has = |name| HeaderBlock(&message.header).get(name).is_some();
-    config.max_msgs_per_subject > 0
-        || config.is_compacted()
-        || [ROLLUP, EXPECTED_OF_SUBJECT, "Nats-Schedule"].into_iter().any(has)
+    republish::has_keys(config) || [ROLLUP, EXPECTED_OF_SUBJECT, "Nats-Schedule"].into_iter().any(has)
 }
 
 /// Whether `last`, the stream's present value of a key, came before the message. The times that it compares are of one history.
@@ -148,11 +129,8 @@ pub(super) fn header(message: &Record, id: &[u8], stream: &str, last_of_key: Opt
     if let Some(seq) = last_of_key {
         added.push_number(EXPECTED_OF_SUBJECT, seq);
     }
-    let mut own = HeaderBuilder::from_block(&message.header);
-    own.remove(ID).remove(TIME).remove(fsync::HEADER);
-    for prefix in DROPPED {
-        own.remove_prefix(prefix);
-    }
+    let mut own = republish::lasting_header(&message.header);
+    own.remove(TIME).remove(fsync::HEADER);
     let (mut block, own) = (added.finish(), own.finish());
     // The original lines follow byte for byte, in place of the empty line.
     if let Some(first_end) = own.iter().position(|byte| *byte == b'\n') {

@@ -5,6 +5,7 @@ use std::collections::HashMap;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::FutureExt as _;
+use levee_client::republish::has_met_newer_value;
 use levee_protocol::api::site::rejoin::PUBLISH;
 use levee_protocol::api::{MessageDeleteRequest, MessageSelector, StreamInfo, call, code};
 use levee_protocol::record::Record;
@@ -285,10 +286,10 @@ impl<'a> Transfer<'a> {
                 Ok(Fate::Kept("a message from before the promotion has its id"))
             }
             Ok(Some(_)) => Ok(Fate::Present),
+            Err(error) if api_error::of(&error).is_some_and(has_met_newer_value) => {
+                Ok(Fate::InDoubt(NEWER_VALUE))
+            }
             Err(error) => match api_error::of(&error).map(|error| error.err_code) {
-                Some(code::WRONG_LAST_SEQUENCE | code::WRONG_LAST_SEQUENCE_CONSTANT) => {
-                    Ok(Fate::InDoubt(NEWER_VALUE))
-                }
                 Some(code::STREAM_NOT_MATCH) => Ok(Fate::Kept(OTHER_PARTITION)),
                 Some(code::MESSAGE_EXCEEDS_MAXIMUM) => {
                     Ok(Fate::Kept("with the added headers, it exceeds the stream's max_msg_size"))
