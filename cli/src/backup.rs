@@ -122,6 +122,12 @@ pub(crate) struct Restore {
     /// Restore the stream as a copy under this name, without its subjects, sources, republishing and push consumers.
     #[arg(long = "as", value_name = "NAME", requires = "stream")]
     rename: Option<String>,
+    /// Add the messages that a purge or a delete has removed to the stream that exists, and keep all that it has.
+    #[arg(long, requires = "stream", conflicts_with_all = ["rename", "overwrite", "leave_gap", "no_gap", "promote", "replicas", "no_placement"])]
+    merge: bool,
+    /// Merge only the messages whose subjects match this filter. May be repeated.
+    #[arg(long, value_name = "FILTER", requires = "merge")]
+    subject: Vec<String>,
     /// Replace streams and resources that exist. A stream is deleted when its replacement is whole.
     #[arg(long)]
     overwrite: bool,
@@ -257,6 +263,8 @@ impl Restore {
             streams: self.stream,
             rename: self.rename,
             overwrite: self.overwrite,
+            merge: self.merge,
+            subjects: self.subject,
             promote: self.promote,
             replicas: self.replicas,
             no_placement: self.no_placement,
@@ -269,7 +277,11 @@ impl Restore {
         };
         let (repository, cluster) = (store.open(from).await?, self.target.connect().await?);
         let restored = restore::run(&repository, &cluster, &options, &Bar::new("Restoring", store)).await?;
-        let text = if options.dry_run { report::planned(&restored) } else { report::restored(&restored) };
+        let text = match (options.dry_run, options.merge) {
+            (true, _) => report::planned(&restored),
+            (false, true) => report::merged(&restored),
+            (false, false) => report::restored(&restored),
+        };
         conclude(store, &restored, &text, restored.left_out.is_empty())
     }
 }

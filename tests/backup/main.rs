@@ -6,6 +6,7 @@ mod disaster;
 mod fixture;
 mod format;
 mod incremental;
+mod merge;
 mod model;
 mod plan;
 mod readers;

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use crate::fixture::{PROBLEMS, bodies, create, holds, now, single, stream, take};
 
 /// Publishes each word on the subject `S.<its first letter>`. With `!` it is a rollup of that subject.
-async fn store(client: &Client, words: &str) -> Result<()> {
+pub(crate) async fn store(client: &Client, words: &str) -> Result<()> {
     for word in words.split(' ') {
         let mut headers = HeaderMap::new();
         if word.ends_with('!') {
@@ -20,16 +20,16 @@ async fn store(client: &Client, words: &str) -> Result<()> {
     Ok(())
 }
 
-async fn purge(client: &Client, request: Value) -> Result<()> {
+pub(crate) async fn purge(client: &Client, request: Value) -> Result<()> {
     stream(client, "PURGE", "S", request).await.map(drop)
 }
 
-async fn words(client: &Client) -> Result<String> {
+pub(crate) async fn words(client: &Client) -> Result<String> {
     Ok(bodies(client, "S").await?.join(" "))
 }
 
 /// Makes the stream forget its earlier purges: these have long filters, and remove nothing.
-async fn overflow_log(client: &Client) -> Result<()> {
+pub(crate) async fn overflow_log(client: &Client) -> Result<()> {
     for _ in 0..300 {
         purge(client, json!({ "filter": format!("S.{}", "x".repeat(1000)) })).await?;
     }

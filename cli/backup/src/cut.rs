@@ -1,12 +1,13 @@
 //! Reads a cut: a stream as of one commit, page by page.
 
 use bytes::Bytes;
-use levee_protocol::api::backup::{Base, CutHead, Page, ReadRequest};
+use levee_protocol::api::backup::{Base, CutHead, Messages, Page, ReadRequest};
 use levee_protocol::api::call;
 use levee_protocol::api::removal_log::RemovalLog;
+use levee_protocol::record::{Block, RecordRef};
 
-use crate::Error;
 use crate::cluster::Api;
+use crate::{Error, format};
 
 /// An open cut. After any failure, the reader must begin another.
 pub(crate) struct Cut<'a> {
@@ -50,4 +51,17 @@ impl<'a> Cut<'a> {
         (self.request.page, self.request.base) = (self.request.page + 1, None);
         self.api.request(&target, body).await
     }
+}
+
+/// Visits the messages of a page, with their sequences.
+pub(crate) fn for_each_message(
+    messages: &Messages,
+    mut visit: impl FnMut(u64, RecordRef<'_>),
+) -> Result<(), Error> {
+    let block = Block::parse(messages.block.clone())
+        .map_err(|_| Error::malformed("a block of the cut is damaged"))?;
+    format::sequences(&messages.seqs)
+        .zip(0..block.count())
+        .for_each(|(seq, at)| visit(seq, block.record(at)));
+    Ok(())
 }

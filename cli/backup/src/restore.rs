@@ -6,6 +6,7 @@
 //! | read what the cluster has | `target`, `discards` |
 //! | decide, without I/O | `plan` |
 //! | carry it out, once all accounts are planned | `execute`, `stream`, `import`, `bucket`, `readers`, `watchers`, `resources` |
+//! | or, with `--merge`, add to the streams that exist | `merge` |
 //! | sum up | `report` |
 
 mod bucket;
@@ -14,6 +15,7 @@ mod execute;
 mod held;
 mod histories;
 mod import;
+mod merge;
 mod partitions;
 mod passed;
 mod plan;
@@ -62,6 +64,10 @@ pub struct Options {
     pub rename: Option<String>,
     /// Replace streams and resources that exist.
     pub overwrite: bool,
+    /// Add what purges and deletes have removed from the streams, instead of replacing them.
+    pub merge: bool,
+    /// The filters of the only subjects to merge. Empty for all.
+    pub subjects: Vec<String>,
     /// Restore standbys and fenced streams as origins.
     pub promote: bool,
     /// The replicas of each stream. Default: as many as it had.
@@ -114,6 +120,9 @@ pub async fn run(
 ) -> Result<Report, Error> {
     let point = Point::find(repository, options).await?;
     let mut run = Run { repository, cluster, options, progress, point, payload_max: 0 };
+    if options.merge {
+        return Box::pin(run.merge()).await;
+    }
     let (accounts, mut report) = run.plan().await?;
     let mut planned = report.clone();
     for account in &accounts {
@@ -294,10 +303,15 @@ impl Run<'_> {
         let Some(own) = &self.cluster.own else { return Ok(()) };
         let Some(other) = accounts.iter().find(|account| **account != own.account) else { return Ok(()) };
         let own = if own.name_tag.is_empty() { &own.account } else { &own.name_tag };
-        if self.options.overwrite {
-            let other = report.name_tags.get(*other).map_or(*other, String::as_str);
+        let name = report.name_tags.get(*other).map_or(*other, String::as_str);
+        if self.options.merge {
             return Err(Error::Refused(format!(
-                "--overwrite would replace streams of this user's account {own} with those of account {other}; \
+                "--merge would add messages of account {name} to this user's account {own}; connect as another user"
+            )));
+        }
+        if self.options.overwrite {
+            return Err(Error::Refused(format!(
+                "--overwrite would replace streams of this user's account {own} with those of account {name}; \
                  connect as another user, or delete the streams and leave out --overwrite"
             )));
         }

@@ -108,6 +108,7 @@ pub(super) fn planned(report: &Report) -> String {
             Action::Resume => "continue",
             Action::Replace => "replace when whole",
             Action::DeleteFirst => "DELETE, then restore",
+            Action::Merge => "merge",
         };
         [
             account_name(&stream.account, &report.name_tags),
@@ -129,13 +130,11 @@ pub(super) fn planned(report: &Report) -> String {
     lists.iter().fold(table, |text, (label, list)| text + &omissions(label, list, &report.name_tags))
 }
 
-pub(super) fn restored(report: &Report) -> String {
-    let (mut rows, mut streams, mut all_messages, mut all_expired) = (Vec::new(), 0, 0, 0);
-    for stream in &report.streams {
+/// The table of what became of each stream.
+fn results(report: &Report) -> String {
+    let rows = report.streams.iter().map(|stream| {
         let result = match stream.outcome {
             Outcome::Restored { messages, expired } => {
-                (streams, all_messages, all_expired) =
-                    (streams + 1, all_messages + messages, all_expired + expired);
                 let partitions = stream.partitions.map(|partitions| format!(" in {partitions} partitions"));
                 let expired =
                     (expired > 0).then(|| format!("; {} more expired at once", HumanCount(expired)));
@@ -143,11 +142,36 @@ pub(super) fn restored(report: &Report) -> String {
                 format!("restored with {}{partitions}{expired}", count(messages, "message"))
             }
             Outcome::AlreadyRestored => "unchanged: it was restored from this backup before".to_owned(),
+            Outcome::Merged { messages } => format!("added {}", count(messages, "message")),
         };
-        rows.push([account_name(&stream.account, &report.name_tags), stream.stream.clone(), result]);
+        [account_name(&stream.account, &report.name_tags), stream.stream.clone(), result]
+    });
+    if report.streams.is_empty() {
+        String::new()
+    } else {
+        table::render(["ACCOUNT", "STREAM", "RESULT"], rows)
     }
-    let table =
-        if rows.is_empty() { String::new() } else { table::render(["ACCOUNT", "STREAM", "RESULT"], rows) };
+}
+
+pub(super) fn merged(report: &Report) -> String {
+    format!(
+        "{}The merge from backup {} is {}.\n{}{}",
+        results(report),
+        report.backup,
+        if report.left_out.is_empty() { "complete" } else { "INCOMPLETE" },
+        omissions("Note", &report.notices, &report.name_tags),
+        omissions("Left out", &report.left_out, &report.name_tags)
+    )
+}
+
+pub(super) fn restored(report: &Report) -> String {
+    let (table, mut streams, mut all_messages, mut all_expired) = (results(report), 0, 0, 0);
+    for stream in &report.streams {
+        if let Outcome::Restored { messages, expired } = stream.outcome {
+            (streams, all_messages, all_expired) =
+                (streams + 1, all_messages + messages, all_expired + expired);
+        }
+    }
     let expired = (all_expired > 0).then(|| {
         let messages = count(all_expired, "message");
         format!("Expired at once: {messages}, by `max_age` or a TTL. A copy made with --as keeps them.\n")

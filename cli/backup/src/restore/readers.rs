@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use futures::StreamExt as _;
 use levee_protocol::api::{
-    ConsumerConfig, DeliverPolicy, NamesRequest, RetentionPolicy, StreamConfig, call, code,
+    ConsumerConfig, ConsumerInfo, DeliverPolicy, NamesRequest, RetentionPolicy, StreamConfig, call, code,
 };
 use levee_protocol::archive::consumer::ArchivedConsumer;
 use levee_protocol::feed::ConsumerState;
@@ -17,7 +17,7 @@ use crate::repository::CONCURRENT_REQUESTS;
 use crate::{Error, Progress};
 
 /// The most consumers that a notice names.
-const NAMES_SHOWN: usize = 10;
+pub(super) const NAMES_SHOWN: usize = 10;
 
 /// The readers' consumers of the stream that `restored` replaces.
 pub(super) async fn of_replaced(
@@ -63,20 +63,27 @@ pub(super) async fn deleted(api: &Api, plan: &Plan) -> Vec<(String, String)> {
 
 /// The durable consumers of a stream; none if it does not exist.
 async fn durables(api: &Api, stream: &str) -> Result<Vec<ConsumerConfig>, Error> {
-    let (mut configs, mut offset) = (Vec::new(), 0);
+    let configs = all(api, stream).await?.into_iter().filter_map(|info| info.config);
+    Ok(configs.filter(ConsumerConfig::is_durable).collect())
+}
+
+/// The consumers of a stream; none if it does not exist.
+pub(super) async fn all(api: &Api, stream: &str) -> Result<Vec<ConsumerInfo>, Error> {
+    let (mut consumers, mut offset) = (Vec::new(), 0);
     loop {
         let request = NamesRequest { offset: offset as i64, ..NamesRequest::default() };
         // Without retries, because a stream is often replaced for having no leader.
         let page = match api.call_once(&call::consumer_list(stream, &request)).await {
-            Err(error) if error.has_code(&[code::STREAM_NOT_FOUND]) => return Ok(configs),
+            Err(error) if error.has_code(&[code::STREAM_NOT_FOUND]) => return Ok(consumers),
             page => page?,
         };
-        configs.extend(
-            page.consumers.into_iter().filter_map(|info| info.config).filter(ConsumerConfig::is_durable),
-        );
+        if !page.missing.is_empty() {
+            return Err(levee_client::Error::Incomplete(page.missing).into());
+        }
+        consumers.extend(page.consumers);
         offset += page.limit.max(1);
         if offset >= page.total {
-            return Ok(configs);
+            return Ok(consumers);
         }
     }
 }

@@ -40,7 +40,7 @@ pub struct Planned {
     pub stream: String,
     /// How it gets there.
     pub action: Action,
-    /// The messages that it will have.
+    /// The messages that it will have, or that a merge adds.
     pub messages: u64,
     /// The further ones that are past their age or their TTL, and expire at once.
     pub expired: u64,
@@ -64,6 +64,8 @@ pub enum Action {
     Replace,
     /// The stream that exists is deleted before the new one is filled.
     DeleteFirst,
+    /// The stream that exists gets back what was purged or deleted.
+    Merge,
 }
 
 /// A stream that is in place.
@@ -94,6 +96,11 @@ pub enum Outcome {
     },
     /// An earlier run had restored it from this backup.
     AlreadyRestored,
+    /// It added messages to the stream that exists.
+    Merged {
+        /// How many.
+        messages: u64,
+    },
 }
 
 impl Report {
@@ -198,6 +205,6 @@ const fn add(sum: Outcome, other: &Outcome) -> Outcome {
                 expired: expired.saturating_add(also),
             }
         }
-        (Outcome::AlreadyRestored, either) | (either, Outcome::AlreadyRestored) => either,
+        (Outcome::AlreadyRestored, either) | (either, _) => either,
     }
 }

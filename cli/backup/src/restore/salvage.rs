@@ -58,7 +58,8 @@ impl Saved {
 }
 
 impl Piece {
-    fn range(&self) -> (u64, u64) {
+    /// The sequences between which its messages are.
+    pub(super) fn range(&self) -> (u64, u64) {
         (self.segment.first.max(self.from), self.segment.last.min(self.to))
     }
 

@@ -305,31 +305,18 @@ impl Saved {
         self.pieces.iter().map(|piece| &piece.segment)
     }
 
-    /// Whether a message is past its age or its TTL.
-    pub(super) fn is_expired(&self, record: RecordRef<'_>, now: Timestamp) -> bool {
-        let ttl = PublishIntent::parse(record.header).ok().and_then(|intent| intent.ttl);
-        match ttl.filter(|_| self.config.allow_msg_ttl) {
-            Some(Ttl::Never) => false,
-            Some(Ttl::After(span)) if record.timestamp.plus(span) <= now => true,
-            _ => self.is_aged(record.timestamp, now),
-        }
-    }
-
-    fn is_aged(&self, stored: Timestamp, now: Timestamp) -> bool {
-        !self.config.max_age.is_zero() && stored.plus(self.config.max_age) <= now
-    }
-
     /// Reads all segments if messages may have TTLs, and otherwise only the one in which `max_age` ends.
     async fn count_expired(&self, repository: &Repository, now: Timestamp) -> Result<u64, Error> {
         let (config, mut expired) = (&self.config, 0);
         for piece in self.pieces.iter().filter(|_| config.allow_msg_ttl || !config.max_age.is_zero()) {
-            if !config.allow_msg_ttl && self.is_aged(Timestamp(piece.segment.newest), now) {
+            if !config.allow_msg_ttl && is_aged(config, Timestamp(piece.segment.newest), now) {
                 expired += piece.count(repository).await?;
                 continue;
             }
             let (batches, live) = piece.read(repository).await?;
-            expired +=
-                records(&batches, &live).filter(|(_, record)| self.is_expired(*record, now)).count() as u64;
+            expired += records(&batches, &live)
+                .filter(|(_, record)| is_expired(config, *record, record.timestamp, now))
+                .count() as u64;
             if !config.allow_msg_ttl {
                 break;
             }
@@ -370,6 +357,25 @@ impl Piece {
         }
         Ok(self.among(&repository.live(segment).await?).count())
     }
+}
+
+/// Whether a message is past its TTL, or past its age, which counts from `first_stored`.
+pub(super) fn is_expired(
+    config: &StreamConfig,
+    record: RecordRef<'_>,
+    first_stored: Timestamp,
+    now: Timestamp,
+) -> bool {
+    let ttl = PublishIntent::parse(record.header).ok().and_then(|intent| intent.ttl);
+    match ttl.filter(|_| config.allow_msg_ttl) {
+        Some(Ttl::Never) => false,
+        Some(Ttl::After(span)) if record.timestamp.plus(span) <= now => true,
+        _ => is_aged(config, first_stored, now),
+    }
+}
+
+fn is_aged(config: &StreamConfig, stored: Timestamp, now: Timestamp) -> bool {
+    !config.max_age.is_zero() && stored.plus(config.max_age) <= now
 }
 
 /// The messages with the `wanted` sequences, all of which are in `batches`.

@@ -9,18 +9,18 @@ use std::collections::{BTreeMap, VecDeque};
 use levee_protocol::api::StreamConfig;
 use levee_protocol::api::backup::{Base, BaseRange};
 use levee_protocol::feed::{Changes, Removals, Runs};
-use levee_protocol::record::{Block, RecordRef};
+use levee_protocol::record::RecordRef;
 use levee_protocol::time::Timestamp;
 use levee_protocol::wire::headers::{HeaderBlock, is_delete_marker};
 
 use super::Run;
 use super::import::Import;
 use super::plan::Step;
-use super::saved::{Saved, records};
+use super::saved::{Saved, is_expired, records};
 use crate::cluster::Api;
-use crate::cut::{Beginning, Cut};
+use crate::cut::{Beginning, Cut, for_each_message};
 use crate::key::random;
-use crate::{Error, Repository, format};
+use crate::{Error, Repository};
 
 /// The header of a deleted key, as clients write it.
 const DELETED: &[u8] = b"NATS/1.0\r\nKV-Operation: DEL\r\n\r\n";
@@ -87,8 +87,9 @@ impl Keys {
                 let bytes = record.stored_bytes(saved.config.storage);
                 key.revisions.push_back((seq, bytes));
                 key.value_bytes = bytes;
-                key.value = (!is_deletion(record) && !saved.is_expired(record, now))
-                    .then_some((seq, record.timestamp));
+                key.value = (!is_deletion(record)
+                    && !is_expired(&saved.config, record, record.timestamp, now))
+                .then_some((seq, record.timestamp));
                 key.differs = key.value.is_some();
             }
         }
@@ -112,20 +113,17 @@ impl Keys {
             Cut::begin(api, stream, reader, u64::from_le_bytes(random()), base.clone()).await?;
         let (mut last, mut newest) = (0, 0);
         loop {
-            if let Some(messages) = page.messages {
-                let block = Block::parse(messages.block)
-                    .map_err(|_| Error::malformed("a block of the cut is damaged"))?;
-                for (seq, at) in format::sequences(&messages.seqs).zip(0..block.count()) {
-                    let record = block.record(at);
+            if let Some(messages) = &page.messages {
+                for_each_message(messages, |seq, record| {
                     (last, newest) = (seq, record.timestamp.0);
                     if head.sweeps.iter().any(|sweep| sweep.has_taken(seq, record.subject)) {
-                        continue;
+                        return;
                     }
                     let key = self.of(record);
                     key.differs = key
                         .value
                         .map_or_else(|| !is_deletion(record), |value| value != (seq, record.timestamp));
-                }
+                })?;
             }
             if page.is_last {
                 break;
@@ -205,6 +203,6 @@ const fn deletion(subject: &[u8], timestamp: Timestamp) -> RecordRef<'_> {
     RecordRef { timestamp, subject, header: DELETED, payload: b"" }
 }
 
-fn is_deletion(record: RecordRef<'_>) -> bool {
+pub(super) fn is_deletion(record: RecordRef<'_>) -> bool {
     is_delete_marker(record.header) || HeaderBlock(record.header).get_str("KV-Operation") == Some("DEL")
 }
