@@ -3,6 +3,7 @@
 mod buckets;
 mod damage;
 mod disaster;
+mod erasures;
 mod fixture;
 mod format;
 mod incremental;

@@ -43,8 +43,8 @@ async fn a_wrong_key_and_each_damaged_object_are_named() -> Result<()> {
     backups.fails("verify", PROBLEMS, "is missing").await?;
     backups.create().await?;
     backups.ok("verify").await?;
-    backups.store.write("levee-backup.json", br#"{"format":2}"#)?;
-    backups.fails("restore", 1, "format 2").await.map(drop)
+    backups.store.write("levee-backup.json", br#"{"format":3}"#)?;
+    backups.fails("restore", 1, "format 3").await.map(drop)
 }
 
 #[tokio::test]

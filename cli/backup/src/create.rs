@@ -1,8 +1,9 @@
 //! `levee backup create`.
 
 mod capture;
+mod scrub;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
@@ -11,14 +12,15 @@ use levee_protocol::api::backup::{BackedUpResource, Contents, Report, ResourcesR
 use levee_protocol::api::{call, code};
 use levee_protocol::graph::waves;
 use levee_protocol::topic::partition_name;
+use parking_lot::Mutex;
 
 use self::capture::Capture;
 use crate::cluster::Api;
 use crate::damage::{self, Findings};
 use crate::flow::{Flow, Node};
 use crate::format::{
-    AccountEntry, BACKUPS, Checkpoint, List, Manifest, OF_RESOURCES, PROGRESS, Segment, StreamEntry,
-    StreamIndex, family_name,
+    AccountEntry, BACKUPS, Checkpoint, Erasures, List, Manifest, OF_RESOURCES, PROGRESS, Part, Segment,
+    StreamEntry, StreamIndex, family_name,
 };
 use crate::lock::{Lock, locked};
 use crate::verify::{self, Verified, Which};
@@ -51,6 +53,8 @@ struct Run<'a> {
     checkpoints: BTreeSet<String>,
     findings: Findings,
     has_given_up_standby: AtomicBool,
+    /// The new indexes that list erasures.
+    with_erasures: Mutex<HashSet<Part>>,
 }
 
 /// What this run has of one account.
@@ -82,10 +86,20 @@ pub async fn run(
         findings.paths().for_each(|path| repository.distrust(path));
         let checkpoints = repository.checkpoints().await?;
         let previous = latest(repository, progress).await?;
-        let has_given_up_standby = AtomicBool::new(false);
-        Run { repository, cluster, options, progress, previous, checkpoints, findings, has_given_up_standby }
-            .back_up(lock)
-            .await
+        let (has_given_up_standby, with_erasures) = (AtomicBool::new(false), Mutex::default());
+        Run {
+            repository,
+            cluster,
+            options,
+            progress,
+            previous,
+            checkpoints,
+            findings,
+            has_given_up_standby,
+            with_erasures,
+        }
+        .back_up(lock)
+        .await
     })
     .await?;
     if manifest.left_out.is_empty() {
@@ -160,6 +174,7 @@ impl Run<'_> {
             manifest.accounts.push(entry);
         }
         (manifest.finished, manifest.uploaded) = (crate::now().max(started), self.repository.uploaded());
+        self.record_erasures(&manifest, lock).await?;
         lock.confirm().await?;
         self.repository.write(&format!("{BACKUPS}/{}", manifest.id()), &manifest).await?;
 
@@ -173,6 +188,33 @@ impl Run<'_> {
             self.progress.note(&loss.description);
         }
         Ok(manifest)
+    }
+
+    /// Precedes the manifest, because the next backup takes what that lists for known.
+    async fn record_erasures(&self, manifest: &Manifest, lock: &Lock<'_>) -> Result<(), Error> {
+        let (repository, listing) = (self.repository, std::mem::take(&mut *self.with_erasures.lock()));
+        let (before, is_damaged) = Erasures::read(repository).await?;
+        let mut erasures = before.clone();
+        for stream in
+            erasures.learn(repository, &self.previous, manifest, |index| listing.contains(index)).await?
+        {
+            self.progress.note(&format!(
+                "{stream}: it has had more erasures since the last backup than it lists, so a restore of an earlier backup \
+                 may bring erased messages back; make a backup with --full, and prune the earlier ones"
+            ));
+        }
+        if !erasures.entries.is_empty() {
+            erasures
+                .drop_unneeded(&repository.ids().await?.into_iter().next().unwrap_or_else(|| manifest.id()));
+        }
+        if is_damaged {
+            self.progress.note("the record of erasures is damaged, and is collected from the backups again");
+        }
+        if is_damaged || erasures != before || erasures.entries.is_empty() == repository.may_have_erasures() {
+            lock.confirm().await?;
+            erasures.write(repository).await?;
+        }
+        Ok(())
     }
 
     /// The contents of each account. One that can not be listed keeps its entry of the backup before.
@@ -397,6 +439,7 @@ impl Run<'_> {
         };
         let (messages, bytes, config) = (index.head.messages, index.head.bytes, index.config()?);
         let entry = StreamEntry { name, index: self.repository.put_shared(&index).await?, messages, bytes };
+        self.with_erasures.lock().extend(index.erasures.is_some().then(|| entry.index.clone()));
         Ok(Some((entry, Node { config, dead_letters: index.dead_letters })))
     }
 

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use levee_protocol::api::backup::{Base, CutHead, Messages, Page, ReadRequest};
 use levee_protocol::api::call;
+use levee_protocol::api::erasure::ErasureList;
 use levee_protocol::api::removal_log::RemovalLog;
 use levee_protocol::record::{Block, RecordRef};
 
@@ -20,6 +21,7 @@ pub(crate) struct Cut<'a> {
 pub(crate) struct Beginning {
     pub(crate) head: CutHead,
     pub(crate) removals: Option<RemovalLog>,
+    pub(crate) erasures: ErasureList,
     /// The rest of the page.
     pub(crate) page: Page,
 }
@@ -39,7 +41,9 @@ impl<'a> Cut<'a> {
         let response = cut.next_response().await?;
         let mut page = Page::from_response(&response)?;
         let head = page.head.take().ok_or_else(|| Error::malformed("the cut has no head"))?;
-        Ok((cut, Beginning { head, removals: RemovalLog::from_response(&response)?, page }))
+        let (removals, erasures) =
+            (RemovalLog::from_response(&response)?, ErasureList::from_response(&response)?);
+        Ok((cut, Beginning { head, removals, erasures, page }))
     }
 
     pub(crate) async fn next_page(&mut self) -> Result<Page, Error> {

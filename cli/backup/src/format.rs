@@ -1,14 +1,15 @@
-//! What a repository stores. This is format 1: never renumber or reuse a tag, and raise [`FORMAT`] for a change that an
+//! What a repository stores. Never renumber or reuse a tag, and raise [`FORMAT`] for a change that an
 //! earlier release would restore wrongly.
 //!
 //! | path | content | written |
 //! |---|---|---|
-//! | `levee-backup.json` | [`Marker`], as plain JSON | once |
+//! | `levee-backup.json` | [`Marker`], as plain JSON | first, and when the erasures change |
 //! | `backups/<id>` | [`Manifest`] | last, which commits the backup |
 //! | `parts/<xx>/<name>` | [`StreamIndex`], [`SegmentData`], [`Runs`] or [`List`] | before anything refers to it |
 //! | `progress/<name>` | [`Checkpoint`] | while a stream is read |
 //! | `locks/<name>` | [`Holder`] | while a command writes |
 //! | `damaged/<name>` | [`Finding`] | when a verification finds the part of that name damaged |
+//! | `erasures` | [`Erasures`] | before the first backup that shows an erasure, and when a prune has made one needless |
 //! | `verified` | [`LastVerified`] | when a backup is verified as it is made, and when damage is found |
 //!
 //! All but the marker are protobuf messages, encrypted as [`key`](crate::key) describes. A part never changes. Segments
@@ -22,6 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use levee_protocol::api::StreamConfig;
 use levee_protocol::api::backup::{BackedUpResource, CutHead, Messages};
+use levee_protocol::api::erasure::{Erasure, ErasureList};
 use levee_protocol::api::removal_log::RemovalLog;
 use levee_protocol::feed::{ConsumerState, RemovedId, Runs};
 use levee_protocol::time::Timestamp;
@@ -32,13 +34,17 @@ use serde::{Deserialize, Serialize};
 use crate::Error;
 use crate::verify::Verified;
 
-pub(crate) const FORMAT: u32 = 1;
+/// The format of a repository that has [`Erasures`], and the newest.
+pub(crate) const FORMAT: u32 = 2;
+/// That of any other, which releases up to 0.7.0 read too.
+pub(crate) const PLAIN: u32 = 1;
 pub(crate) const MARKER: &str = "levee-backup.json";
 pub(crate) const BACKUPS: &str = "backups";
 pub(crate) const PARTS: &str = "parts";
 pub(crate) const PROGRESS: &str = "progress";
 pub(crate) const LOCKS: &str = "locks";
 pub(crate) const DAMAGED: &str = "damaged";
+pub(crate) const ERASURES: &str = "erasures";
 pub(crate) const VERIFIED: &str = "verified";
 /// How the reason of an [`Omission`] begins that is about an account's resources, and not about the whole account.
 pub(crate) const OF_RESOURCES: &str = "its gateway resources";
@@ -155,6 +161,12 @@ pub(crate) struct StreamIndex {
     /// Absent for a standby, and in a backup that was made below feature level 7.
     #[prost(message, optional, tag = "8")]
     pub(crate) removals: Option<RemovalLog>,
+    /// Absent if the stream has had none.
+    #[prost(message, optional, tag = "9")]
+    pub(crate) erasures: Option<ErasureList>,
+    /// The ids of those whose messages may still be in the segments' data.
+    #[prost(fixed64, repeated, tag = "10")]
+    pub(crate) unscrubbed: Vec<u64>,
 }
 
 /// Messages that were stored together, and which of them are left.
@@ -232,6 +244,27 @@ pub(crate) struct Finding {
     pub(crate) reason: String,
 }
 
+/// The erasures whose messages some backup may have.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Erasures {
+    #[prost(message, repeated, tag = "1")]
+    pub(crate) entries: Vec<KnownErasure>,
+}
+
+/// An erasure in one stream or partition.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct KnownErasure {
+    #[prost(string, tag = "1")]
+    pub(crate) account: String,
+    #[prost(string, tag = "2")]
+    pub(crate) stream: String,
+    #[prost(message, required, tag = "3")]
+    pub(crate) erasure: Erasure,
+    /// No backup from this id on has the bytes of its messages.
+    #[prost(string, tag = "4")]
+    pub(crate) clean_from: String,
+}
+
 /// When a new backup was last found intact.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct LastVerified {
@@ -261,6 +294,9 @@ pub struct Summary {
     pub uploaded_bytes: u64,
     /// What it lacks, or has only as of an earlier backup.
     pub left_out: Vec<Omission>,
+    /// Whether it may hold the bytes of messages that were erased since. No restore brings those back.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub holds_erased: bool,
     /// What its accounts are called.
     #[serde(skip_serializing_if = "NameTags::is_empty")]
     pub name_tags: NameTags,
@@ -307,6 +343,7 @@ impl Manifest {
             uploaded_bytes: self.uploaded,
             left_out: self.left_out.clone(),
             name_tags: self.name_tags(),
+            holds_erased: false,
             verified: None,
         }
     }

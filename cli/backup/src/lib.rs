@@ -9,6 +9,7 @@
 //! | `cluster` | requests in the accounts that the user reaches, and their retries |
 //! | `cut` | the pages of a stream as of one commit |
 //! | `damage` | what a verification has found, for the next backup and the prune |
+//! | `erasures` | the erased messages, which no restore brings back |
 //! | `flow` | the order of cuts and promotions |
 //! | `loss` | whether a backup is of a cluster that has lost what an earlier one holds |
 //! | [`create`], [`restore`], [`verify`], [`prune`] | the commands |
@@ -18,6 +19,7 @@ mod cluster;
 pub mod create;
 mod cut;
 mod damage;
+mod erasures;
 mod error;
 mod flow;
 mod format;

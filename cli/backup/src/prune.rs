@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use crate::damage::Findings;
 use crate::error::readable;
-use crate::format::{self, BACKUPS, Checkpoint, PARTS, Part};
+use crate::format::{self, BACKUPS, Checkpoint, Erasures, PARTS, Part};
 use crate::lock::{Lock, locked};
 use crate::repository::CONCURRENT_REQUESTS;
 use crate::{Error, Repository, loss};
@@ -99,9 +99,18 @@ async fn prune(repository: &Repository, options: &Options, lock: Option<&Lock<'_
         delete(repository, lock, manifests(&removed)).await?;
         delete(repository, lock, garbage.iter().map(|found| found.name.clone()).collect()).await?;
         findings.revoke(repository, |path| !needed.contains(path)).await?;
+        drop_erasures(repository, &kept).await?;
     }
     let removed_bytes = garbage.iter().map(|found| found.bytes).sum();
     Ok(Pruned { kept, removed, removed_parts: garbage.len(), removed_bytes, damage: None })
+}
+
+/// Drops the erasures whose messages none of the `kept` backups has.
+async fn drop_erasures(repository: &Repository, kept: &[String]) -> Result<(), Error> {
+    let (mut erasures, _) = Erasures::read(repository).await?;
+    let count = erasures.entries.len();
+    kept.first().into_iter().for_each(|oldest| erasures.drop_unneeded(oldest));
+    if erasures.entries.len() < count { erasures.write(repository).await } else { Ok(()) }
 }
 
 /// Frees space on a disk that has none for the lock. It deletes only what no running backup can come to use: that builds on the

@@ -9,13 +9,14 @@ use bytes::Bytes;
 use futures::future::try_join_all;
 use futures::{StreamExt as _, TryStreamExt as _};
 use levee_protocol::feed::Runs;
-use levee_protocol::record::Block;
+use levee_protocol::record::{Block, RecordRef};
 use levee_tier::{Files, Listed, Settings};
 use parking_lot::Mutex;
 use prost::Message;
 
 use crate::format::{
-    self, BACKUPS, FORMAT, MARKER, Manifest, Marker, PARTS, PROGRESS, Part, Segment, SegmentData, StreamIndex,
+    self, BACKUPS, Erasures, FORMAT, MARKER, Manifest, Marker, PARTS, PROGRESS, Part, Segment, SegmentData,
+    StreamIndex,
 };
 use crate::key::{EMPTY_OBJECT_BYTES, MAGIC, random_name};
 use crate::throttle::Throttle;
@@ -41,6 +42,8 @@ pub struct Repository {
     known: Mutex<HashMap<String, u64>>,
     uploaded: AtomicU64,
     has_marker: bool,
+    /// That of the marker when it was opened.
+    format: u32,
     /// Whether the store has refused a deletion.
     refuses_deletions: AtomicBool,
 }
@@ -81,6 +84,7 @@ impl Repository {
         }
         let repository = Self {
             has_marker: marker.as_ref().is_some_and(|marker| marker.key_id == key.name_of("id", b"")),
+            format: marker.as_ref().map_or(format::PLAIN, |marker| marker.format),
             files,
             url,
             key,
@@ -114,8 +118,12 @@ impl Repository {
 
     /// Each backup, oldest first, or why it can not be read.
     pub async fn list(&self) -> Result<Vec<Result<Summary, Error>>, Error> {
-        let ids = futures::stream::iter(self.ids().await?);
-        let read = ids.map(async |id| self.manifest(&id).await.map(|manifest| manifest.summary()));
+        let (ids, (erasures, _)) = (futures::stream::iter(self.ids().await?), Erasures::read(self).await?);
+        let summary = |manifest: Manifest| Summary {
+            holds_erased: erasures.are_held_by(&manifest),
+            ..manifest.summary()
+        };
+        let read = ids.map(async |id| self.manifest(&id).await.map(summary));
         Ok(read.buffered(CONCURRENT_REQUESTS).collect().await)
     }
 
@@ -124,11 +132,17 @@ impl Repository {
         self.key.name_of("reader", self.url.as_bytes())
     }
 
+    /// Whether the marker said that the repository has erasures.
+    pub(crate) const fn may_have_erasures(&self) -> bool {
+        self.format > format::PLAIN
+    }
+
     pub(crate) async fn write_marker(&self) -> Result<(), Error> {
-        if self.has_marker {
-            return Ok(());
-        }
-        let marker = Marker { format: FORMAT, key_id: self.key.name_of("id", b"") };
+        if self.has_marker { Ok(()) } else { self.set_format(self.format).await }
+    }
+
+    pub(crate) async fn set_format(&self, format: u32) -> Result<(), Error> {
+        let marker = Marker { format, key_id: self.key.name_of("id", b"") };
         let marker = Bytes::from(serde_json::to_vec(&marker).expect("a marker is plain JSON"));
         retry(|| self.files.put(MARKER, marker.clone())).await
     }
@@ -225,6 +239,17 @@ impl Repository {
             content = self.content(path).await;
         }
         T::decode(content?).map_err(|error| Error::damaged(path, format_args!("does not decode: {error}")))
+    }
+
+    /// Like [`Self::read`], for an object that a repository need not have.
+    pub(crate) async fn read_if_exists<T: Message + Default>(&self, path: &str) -> Result<Option<T>, Error> {
+        let exists = retry(|| async {
+            match self.files.get(path, OBJECT_BYTES_MAX).await {
+                Err(levee_tier::Error::Missing(_)) => Ok(false),
+                found => found.map(|_| true),
+            }
+        });
+        if exists.await? { self.read(path).await.map(Some) } else { Ok(None) }
     }
 
     async fn content(&self, path: &str) -> Result<Bytes, Error> {
@@ -371,6 +396,19 @@ impl Repository {
         })
         .await
     }
+}
+
+/// The messages with the `wanted` sequences, all of which are in `batches`.
+pub(crate) fn records<'a>(
+    batches: &'a [Batch],
+    wanted: &'a Runs,
+) -> impl Iterator<Item = (u64, RecordRef<'a>)> {
+    let mut wanted = format::sequences(wanted).peekable();
+    let all = batches
+        .iter()
+        .flat_map(|batch| format::sequences(&batch.seqs).zip(0..).map(move |(seq, at)| (seq, batch, at)));
+    all.filter(move |(seq, ..)| wanted.next_if_eq(seq).is_some())
+        .map(|(seq, batch, at)| (seq, batch.block.record(at)))
 }
 
 /// Whether a lock or a checkpoint was emptied in place of a deletion.

@@ -2,7 +2,7 @@
 //!
 //! | step | modules |
 //! |---|---|
-//! | read what the backups have | `point`, `histories`, `partitions`, `saved`, `removals`, `salvage` |
+//! | read what the backups have | `point`, `histories`, `partitions`, `saved`, `removals`, `erased`, `salvage` |
 //! | read what the cluster has | `target`, `discards` |
 //! | decide, without I/O | `plan` |
 //! | carry it out, once all accounts are planned | `execute`, `stream`, `import`, `bucket`, `readers`, `watchers`, `resources` |
@@ -11,6 +11,7 @@
 
 mod bucket;
 mod discards;
+mod erased;
 mod execute;
 mod held;
 mod histories;
@@ -45,7 +46,7 @@ pub use self::report::{Action, Outcome, Planned, Report, Restored};
 use self::saved::Saved;
 use self::target::{Capacity, Target};
 use crate::cluster::Api;
-use crate::format::family_name;
+use crate::format::{Erasures, family_name};
 use crate::repository::CONCURRENT_REQUESTS;
 use crate::{CONCURRENT_STREAMS, Cluster, Error, NameTags, Omission, Progress, Repository, loss};
 
@@ -94,6 +95,7 @@ struct Run<'a> {
     options: &'a Options,
     progress: &'a dyn Progress,
     point: Point,
+    erasures: Erasures,
     /// The largest request that the cluster takes. Known once the plan is accepted.
     payload_max: usize,
 }
@@ -119,7 +121,8 @@ pub async fn run(
     progress: &dyn Progress,
 ) -> Result<Report, Error> {
     let point = Point::find(repository, options).await?;
-    let mut run = Run { repository, cluster, options, progress, point, payload_max: 0 };
+    let (erasures, _) = Erasures::read(repository).await?;
+    let mut run = Run { repository, cluster, options, progress, point, erasures, payload_max: 0 };
     if options.merge {
         return Box::pin(run.merge()).await;
     }
@@ -337,8 +340,8 @@ impl Run<'_> {
         let (mut streams, mut unreadable) = (Vec::<Saved>::new(), BTreeMap::new());
         let (mut seen, mut missing) = (BTreeSet::new(), self.options.streams.clone());
         while !wanted.is_empty() {
-            let reads = futures::stream::iter(&wanted)
-                .map(async |family| self.point.family(self.repository, account, family).await);
+            let reads =
+                futures::stream::iter(&wanted).map(async |family| self.read_family(account, family).await);
             let families: Vec<_> = reads.buffered(CONCURRENT_REQUESTS).try_collect().await?;
             for (name, read) in families.into_iter().flatten() {
                 missing.retain(|one| !self.names(one, &name));
@@ -364,6 +367,22 @@ impl Run<'_> {
         });
         inspections.buffer_unordered(CONCURRENT_STREAMS).try_collect::<()>().await?;
         Ok((streams, unreadable))
+    }
+
+    /// A stream and those that are named like its partitions, by name.
+    async fn read_family(
+        &self,
+        account: &str,
+        family: &str,
+    ) -> Result<Vec<(String, Result<Saved, Error>)>, Error> {
+        let mut streams = Vec::new();
+        for (name, read) in self.point.family(self.repository, account, family).await? {
+            streams.push(match read {
+                Ok(saved) => keep(&name, self.without_erased(account, saved).await)?,
+                Err(error) => (name, Err(error)),
+            });
+        }
+        Ok(streams)
     }
 
     /// Applies `--stream` and `--as`.

@@ -37,7 +37,7 @@ impl Listing {
                 match backup.left_out.len() {
                     0 => "complete".to_owned(),
                     omissions => format!("incomplete: {}", count(omissions as u64, "omission")),
-                },
+                } + if backup.holds_erased { ", holds erased messages" } else { "" },
             ]
         });
         let header = ["BACKUP", "TOOK", "ACCOUNTS", "STREAMS", "MESSAGES", "SIZE", "UPLOADED", "STATE"];

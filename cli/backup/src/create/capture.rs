@@ -17,8 +17,10 @@ use levee_protocol::record::Block;
 use serde::Deserialize;
 use tokio::time::Instant;
 
+use super::scrub::scrub;
 use crate::cluster::Api;
 use crate::cut::{Beginning, Cut};
+use crate::error::readable;
 use crate::format::{self, Checkpoint, List, Segment, SegmentData, StreamIndex};
 use crate::key::random;
 use crate::repository::CONCURRENT_REQUESTS;
@@ -95,21 +97,25 @@ impl Capture<'_> {
         result.map(|()| self.state.index)
     }
 
-    /// False if the base and the cut do not add up to the stream.
+    /// False if the base and the cut do not add up to the stream, or the base proves damaged.
     async fn read_cut(&mut self, id: u64, captured: &mut CaptureProgress) -> Result<bool, Error> {
         let (repository, group) =
             (self.repository, self.state.index.segments.len().div_ceil(RANGES_MAX).max(1));
         let base = base_of(&self.state.index, group);
-        let (mut cut, Beginning { head, removals, page }) =
+        let (mut cut, Beginning { head, removals, erasures, page }) =
             Cut::begin(self.api, self.stream, repository.reader(), id, base).await?;
         let earlier = std::mem::take(&mut self.state.index);
         let (terms, earlier_terms) = (Terms::among(&head.sources), Terms::among(&earlier.head.sources));
         if page.continues_base && terms.divergence(&earlier_terms, earlier.through).is_some() {
             return Ok(false);
         }
+        let ids = erasures.entries.iter().map(|erasure| erasure.id);
+        let unscrubbed = ids.filter(|id| !(page.continues_base && earlier.lacks_bytes_of(*id))).collect();
+        let erasures = (!erasures.entries.is_empty()).then_some(erasures);
         let (through, segments) =
             if page.continues_base { (earlier.through, earlier.segments) } else { (0, Vec::new()) };
-        self.state.index = StreamIndex { head, through, segments, removals, ..StreamIndex::default() };
+        self.state.index =
+            StreamIndex { head, through, segments, removals, erasures, unscrubbed, ..StreamIndex::default() };
 
         let described = self.read_description(&mut cut, page, group).await;
         self.state.index.segments.retain(|segment| segment.messages > 0);
@@ -124,7 +130,7 @@ impl Capture<'_> {
             "a backup's segments are in order, and do not overlap"
         );
         index.through = index.head.last_seq;
-        Ok(index.messages() == index.head.messages)
+        Ok(index.messages() == index.head.messages && readable(scrub(repository, index).await)?.is_some())
     }
 
     /// Takes the pages before the messages. Returns the first of the others.
@@ -255,7 +261,7 @@ async fn shrink(
 }
 
 /// `None` if there are no messages.
-async fn upload(repository: &Repository, data: SegmentData) -> Result<Option<Segment>, Error> {
+pub(super) async fn upload(repository: &Repository, data: SegmentData) -> Result<Option<Segment>, Error> {
     let live: Runs = data.batches.iter().flat_map(|batch| batch.seqs.iter()).collect();
     let (Some((first, _)), Some((_, last))) = (live.iter().next(), live.iter().last()) else {
         return Ok(None);

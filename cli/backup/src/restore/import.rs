@@ -20,10 +20,11 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use super::Run;
-use super::saved::{Saved, records};
+use super::saved::Saved;
 use crate::Error;
 use crate::cluster::Api;
 use crate::format::{List, Part};
+use crate::repository::records;
 
 /// A standby commits one update at a time, so a large one shares the wait for the disks.
 pub(super) const UPDATE_BYTES: usize = 4 << 20;

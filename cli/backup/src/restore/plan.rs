@@ -537,6 +537,9 @@ impl Planner<'_> {
                     saved.backups.id
                 ));
             }
+            if saved.erased > 0 {
+                note(format!("{}: {}", super::erased::NOTICE, saved.erased));
+            }
             if let Some(Err(prefix)) = saved.bucket {
                 note(format!(
                     "clients cannot open the copy as a bucket, because its name does not begin with {prefix}"

@@ -390,7 +390,7 @@ fn combine(
             (last_seq, terms) = (to, Terms::among(&index.head.sources));
         }
     }
-    let mut cut = StreamIndex { segments: Vec::new(), removals: None, ..state.index.clone() };
+    let mut cut = StreamIndex { segments: Vec::new(), removals: None, erasures: None, ..state.index.clone() };
     cut.head.lineage = lineage.clone();
     // The messages end with the last cut.
     cut.head.transactions = cuts.iter().rev().find_map(|cut| cut.index.head.transactions.clone());
@@ -408,6 +408,7 @@ fn combine(
         last_seq,
         terms,
         message_bytes,
+        erasures: cuts.first().map(|cut| cut.index.erasures().to_vec()).unwrap_or_default(),
         backups: backups.clone(),
         ..Saved::default()
     })

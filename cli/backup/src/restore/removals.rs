@@ -13,10 +13,11 @@ use levee_protocol::record::RecordRef;
 use levee_protocol::subject::Trie;
 use levee_protocol::time::Timestamp;
 
-use super::saved::{Piece, Saved, records};
+use super::saved::{Piece, Saved};
 use crate::error::readable;
 use crate::flow::has_keys;
 use crate::format::{self, StreamIndex};
+use crate::repository::records;
 use crate::{Error, Repository};
 
 /// What the later backups show of the removals.
@@ -88,7 +89,7 @@ impl Saved {
         let sequences = self.last_seq.saturating_sub(head.last_seq + skipped);
         let of_base = self.pieces.iter().filter(|piece| piece.from <= head.last_seq);
         let purged: u64 = of_base.map(|piece| piece.purged.count()).sum();
-        let added = (self.messages + self.removed.count + purged).checked_sub(head.messages);
+        let added = (self.messages + self.removed.count + self.erased + purged).checked_sub(head.messages);
         (sequences, added.map_or(0, |added| sequences.saturating_sub(added)))
     }
 

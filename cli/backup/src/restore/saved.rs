@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 use levee_protocol::api::consumer_policy::DEFAULT_DEAD_LETTER;
+use levee_protocol::api::erasure::Erasure;
 use levee_protocol::api::publish::Ttl;
 use levee_protocol::api::site::terms::Terms;
 use levee_protocol::api::site::{SUSPENDED_SYNC_SITE_KEY, SYNC_SITE_KEY, localized};
@@ -18,7 +19,7 @@ use super::bucket::Renaming;
 use super::held::NeededLimits;
 use super::removals::Removed;
 use crate::format::{self, List, Segment, StreamIndex};
-use crate::repository::Batch;
+use crate::repository::{Batch, records};
 use crate::{Error, Repository};
 
 /// In the name of a stream that keeps a mirror's last messages: what follows the mirror's name, and precedes a sequence.
@@ -46,6 +47,9 @@ pub(super) struct Saved {
     pub(super) live: Runs,
     /// What became of the messages that were removed between its backups.
     pub(super) removed: Removed,
+    /// The erasures whose messages it lacks, and how many of those its backups have.
+    pub(super) erasures: Vec<Erasure>,
+    pub(super) erased: u64,
     /// The names of its consumers, and their highest `max_ack_pending`.
     pub(super) consumers: BTreeSet<String>,
     pub(super) ack_pending_max: i64,
@@ -102,7 +106,7 @@ pub(super) struct Piece {
     pub(super) uncommitted: Runs,
     /// Those that a purge or a rollup had taken at their cut, and that its sweep had yet to remove.
     pub(super) purged: Runs,
-    /// Those that were removed before the time.
+    /// Those that were removed before the time, or erased at any time.
     pub(super) removed: Runs,
 }
 
@@ -150,6 +154,7 @@ impl Saved {
         self.cut.head.lineage = Lineage::new(&self.config.name, Timestamp(time));
         (self.is_copy, self.expired) = (true, 0);
         self.changed.clear();
+        self.erasures.clear();
         self.raised.retain(|limit| !matches!(*limit, "max_age" | "retention"));
     }
 
@@ -376,17 +381,4 @@ pub(super) fn is_expired(
 
 fn is_aged(config: &StreamConfig, stored: Timestamp, now: Timestamp) -> bool {
     !config.max_age.is_zero() && stored.plus(config.max_age) <= now
-}
-
-/// The messages with the `wanted` sequences, all of which are in `batches`.
-pub(super) fn records<'a>(
-    batches: &'a [Batch],
-    wanted: &'a Runs,
-) -> impl Iterator<Item = (u64, RecordRef<'a>)> {
-    let mut wanted = format::sequences(wanted).peekable();
-    let all = batches
-        .iter()
-        .flat_map(|batch| format::sequences(&batch.seqs).zip(0..).map(move |(seq, at)| (seq, batch, at)));
-    all.filter(move |(seq, ..)| wanted.next_if_eq(seq).is_some())
-        .map(|(seq, batch, at)| (seq, batch.block.record(at)))
 }

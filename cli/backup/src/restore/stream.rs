@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use levee_protocol::api::backup::RESTORING_KEY;
+use levee_protocol::api::erasure::ErasureList;
 use levee_protocol::api::site::{IMPORT_SITE, InfoRequest, PromoteRequest, Replication, standby_config};
 use levee_protocol::api::{Placement, StreamConfig, call, leader_tags};
 use levee_protocol::feed::{Changes, ConsumerState, OriginState, SourcePosition, gap};
@@ -122,6 +123,9 @@ impl Run<'_> {
                 .chain(saved.terms.to_position())
                 .collect(),
             schedules: head.schedules,
+            // The next backup reports those that only the replaced stream knew.
+            erased: (!saved.erasures.is_empty())
+                .then(|| Box::new(ErasureList { dropped: 0, entries: saved.erasures.clone() })),
             last_msg_id: head.last_msg_id.clone().filter(|_| saved.last_seq == head.last_seq),
             ..Changes::default()
         };

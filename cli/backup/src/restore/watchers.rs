@@ -16,10 +16,11 @@ use levee_protocol::wire::headers::{HeaderBlock, is_delete_marker};
 use super::Run;
 use super::import::Import;
 use super::plan::Step;
-use super::saved::{Saved, is_expired, records};
+use super::saved::{Saved, is_expired};
 use crate::cluster::Api;
 use crate::cut::{Beginning, Cut, for_each_message};
 use crate::key::random;
+use crate::repository::records;
 use crate::{Error, Repository};
 
 /// The header of a deleted key, as clients write it.

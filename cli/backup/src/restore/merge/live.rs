@@ -4,6 +4,7 @@ use std::collections::{HashMap, HashSet};
 
 use levee_client::republish;
 use levee_protocol::api::backup::{Base, BaseRange, CutHead};
+use levee_protocol::api::erasure::Erasure;
 use levee_protocol::api::removal_log::RemovalLog;
 use levee_protocol::api::{ConsumerInfo, PublishIntent, Rollup, StreamConfig, call};
 use levee_protocol::feed::{Runs, Sweep};
@@ -27,6 +28,8 @@ pub(super) struct Live {
     pub(super) now: Timestamp,
     pub(super) head: CutHead,
     pub(super) log: RemovalLog,
+    /// The log has them as purges.
+    pub(super) erasures: Vec<Erasure>,
     /// The sequences of its messages.
     pub(super) seqs: Runs,
     /// The originals of the messages that earlier merges have added.
@@ -79,13 +82,14 @@ impl Live {
     ) -> Result<Self, Error> {
         let replaces = republish::has_keys(config) || config.allow_rollup_hdrs;
         let (reader, base) = (repository.key.name_of("merge", b""), (!replaces).then(|| base_of(saved)));
-        let (mut cut, Beginning { head, removals, mut page, .. }) =
+        let (mut cut, Beginning { head, removals, erasures, mut page }) =
             Cut::begin(api, &config.name, reader, u64::from_le_bytes(random()), base).await?;
         let mut live = Self {
             config: config.clone(),
             now,
             head,
             log: removals.unwrap_or_default(),
+            erasures: erasures.entries,
             seqs: Runs::default(),
             merged: HashSet::new(),
             keys: HashMap::new(),

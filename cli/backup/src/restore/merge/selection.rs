@@ -18,8 +18,10 @@ use levee_protocol::wire::headers::HeaderBlock;
 
 use super::live::Live;
 use super::message::{self, Origin};
-use crate::restore::saved::{Saved, is_expired, records};
-use crate::restore::{histories, watchers};
+use crate::erasures::Erased;
+use crate::repository::records;
+use crate::restore::saved::{Saved, is_expired};
+use crate::restore::{erased, histories, watchers};
 use crate::{Error, Repository, format};
 
 /// The most messages that one stream or partition gets back in a run. Their sequences and subjects are kept in memory.
@@ -42,6 +44,7 @@ pub(super) struct Selection {
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(super) enum Skipped {
     Merged,
+    Erased,
     Expired,
     Replaced,
     Deleted,
@@ -52,8 +55,9 @@ pub(super) enum Skipped {
 }
 
 impl Skipped {
-    pub(super) const ALL: [Self; 8] = [
+    pub(super) const ALL: [Self; 9] = [
         Self::Merged,
+        Self::Erased,
         Self::Expired,
         Self::Replaced,
         Self::Deleted,
@@ -67,6 +71,7 @@ impl Skipped {
     pub(super) const fn describe(self) -> &'static str {
         match self {
             Self::Merged => "messages that an earlier merge has added",
+            Self::Erased => erased::NOTICE,
             Self::Expired => "messages that stay out because they have expired",
             Self::Replaced => "messages that stay out because their key has a newer value",
             Self::Deleted => "messages that stay out because their key was deleted before the backup",
@@ -125,6 +130,7 @@ struct Selector<'a> {
     saved: &'a Saved,
     live: &'a Live,
     keys: Keys,
+    erased: Erased<'a>,
     /// The sequence up to which the stream has the history of the backup.
     shared: u64,
     /// The ranges of the removals, by their filters.
@@ -154,6 +160,9 @@ impl Selection {
             filters.is_empty()
                 || filters.iter().any(|filter| subject::matches(filter.as_bytes(), record.subject))
         };
+        if saved.erased > 0 {
+            selection.skip(Skipped::Erased, saved.erased);
+        }
         let untouched = selector.untouched();
         for piece in &saved.pieces {
             let missing = piece.among(&repository.live(&piece.segment).await?).without(&untouched);
@@ -253,6 +262,7 @@ impl<'a> Selector<'a> {
             saved,
             live,
             keys: Keys::of(&live.config),
+            erased: Erased::new(&live.erasures, &then.lineage),
             shared: if is_recreated {
                 0
             } else {
@@ -293,6 +303,9 @@ impl<'a> Selector<'a> {
     fn judge(&self, seq: u64, record: RecordRef<'_>) -> Result<(u64, usize), Skipped> {
         let (live, origin, has_key) = (self.live, Origin::of(seq, record), self.keys.has_key(record));
         let key = live.keys.get(record.subject).filter(|_| has_key);
+        if self.erased.covers(seq, &record) {
+            return Err(Skipped::Erased);
+        }
         if live.merged.contains(&origin) {
             return Err(Skipped::Merged);
         }

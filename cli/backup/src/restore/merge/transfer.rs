@@ -15,8 +15,8 @@ use super::live::Live;
 use super::message::{self, Origin};
 use super::selection::{Keys, Skipped};
 use crate::cluster::Api;
+use crate::repository::records;
 use crate::restore::Run;
-use crate::restore::saved::records;
 use crate::{Error, Progress};
 
 /// A request is closed at this size.

@@ -1,0 +1,153 @@
+//! No restore brings erased messages back.
+
+use std::process::Stdio;
+
+use anyhow::{Context as _, Result, ensure};
+use levee_tests::program::Program;
+use serde_json::{Value, json};
+use tokio::process::Command;
+
+use crate::fixture::{Backups, Ran, bodies, create, fill, now, single, stream};
+use crate::merge::merge;
+use crate::removals::{purge, store, words};
+
+async fn erase(backups: &Backups, subject: &str) -> Result<()> {
+    let mut command = Command::new(Program::subject()?.path());
+    command.args(["erase", "S", "--account", "A", "--subject", subject, "--yes"]).env_clear();
+    let ran = Ran::of(backups.start(command.stdin(Stdio::null()))?).await?;
+    ensure!(ran.code == Some(0), "{ran:?}");
+    Ok(())
+}
+
+async fn backup(backups: &Backups) -> Result<String> {
+    Ok(backups.ok("create").await?["id"].as_str().context("no id")?.to_owned())
+}
+
+fn format(backups: &Backups) -> Result<Value> {
+    Ok(serde_json::from_slice::<Value>(&backups.store.read("levee-backup.json")?)?["format"].take())
+}
+
+/// Whether each backup is listed as holding erased messages.
+async fn holding(backups: &Backups) -> Result<Vec<bool>> {
+    let listed = backups.ok("list").await?;
+    Ok(listed["backups"].as_array().into_iter().flatten().map(|one| one["holds_erased"] == true).collect())
+}
+
+#[tokio::test]
+async fn no_restore_of_an_earlier_backup_has_them_even_without_the_stream_and_the_later_backup() -> Result<()>
+{
+    let (_cluster, client, backups) = single().await?;
+    create(&client, "S", json!({})).await?;
+    store(&client, "a1 b1").await?;
+    let first = backup(&backups).await?;
+    store(&client, "a2 b2").await?;
+    let time = now(&client, "S").await?;
+    backup(&backups).await?;
+    erase(&backups, "S.a").await?;
+    let reporting = backup(&backups).await?;
+    backups.ok(&format!("prune --remove {reporting}")).await?;
+    stream(&client, "DELETE", "S", Value::Null).await?;
+
+    backups.ok(&format!("restore --stream S --as COPY --until {time}")).await?;
+    assert_eq!(bodies(&client, "COPY").await?, ["b1", "b2"]);
+    let report = backups.ok(&format!("restore --backup {first}")).await?;
+    assert_eq!((words(&client).await?.as_str(), &report["plan"][0]["messages"]), ("b1", &json!(1)));
+    ensure!(report["notices"].to_string().contains("because they were erased: 1"), "{report}");
+    stream(&client, "DELETE", "S", Value::Null).await?;
+    create(&client, "S", json!({})).await?;
+    merge(&backups, "restore --merge --stream S").await?;
+    assert_eq!(words(&client).await?, "b1 b2");
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_stream_keeps_them_out_before_any_backup_knows_and_passes_that_on_to_its_replacement()
+-> Result<()> {
+    let (_cluster, client, backups) = single().await?;
+    create(&client, "S", json!({})).await?;
+    store(&client, "a1 b1").await?;
+    let first = backup(&backups).await?;
+    purge(&client, json!({})).await?;
+    erase(&backups, "S.a").await?;
+
+    assert_eq!(merge(&backups, "restore --merge --stream S").await?, 1);
+    backups.ok("restore --stream S --as COPY").await?;
+    backups.ok("restore --stream S --overwrite").await?;
+    assert_eq!([bodies(&client, "S").await?, bodies(&client, "COPY").await?], [["b1"]; 2]);
+
+    backup(&backups).await?;
+    stream(&client, "DELETE", "S", Value::Null).await?;
+    backups.ok(&format!("restore --backup {first}")).await?;
+    assert_eq!(words(&client).await?, "b1");
+    Ok(())
+}
+
+#[tokio::test]
+async fn later_messages_of_the_subject_are_restored_also_under_a_sequence_that_was_erased() -> Result<()> {
+    let (_cluster, client, backups) = single().await?;
+    create(&client, "S", json!({})).await?;
+    store(&client, "b1").await?;
+    let first = backup(&backups).await?;
+    store(&client, "a1 a2").await?;
+    erase(&backups, "S.a").await?;
+    store(&client, "a3").await?;
+    let second = backup(&backups).await?;
+    backups.ok(&format!("restore --overwrite --no-gap --backup {first}")).await?;
+    store(&client, "a4").await?;
+    let third = backup(&backups).await?;
+
+    for (id, expected) in [(second, "b1 a3"), (third, "b1 a4")] {
+        backups.ok(&format!("restore --overwrite --yes --backup {id}")).await?;
+        assert_eq!(words(&client).await?, expected);
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_repository_keeps_the_erasure_and_the_bytes_only_as_long_as_an_earlier_backup() -> Result<()> {
+    let (_cluster, client, backups) = single().await?;
+    create(&client, "S", json!({})).await?;
+    store(&client, "b1").await?;
+    fill(&client, "S.a", 1).await?;
+    store(&client, "b2").await?;
+    let stored = || Ok::<u64, anyhow::Error>(backups.below("parts/")?.values().sum());
+    backup(&backups).await?;
+    backup(&backups).await?;
+    erase(&backups, "S.a").await?;
+    assert_eq!(format(&backups)?, 1);
+
+    backup(&backups).await?;
+    assert_eq!((format(&backups)?, holding(&backups).await?), (json!(2), vec![true, true, false]));
+    backups.ok("prune --keep-last 2").await?;
+    assert_eq!((format(&backups)?, stored()? > 1 << 20), (json!(2), true));
+    backups.ok("prune --keep-last 1").await?;
+    assert_eq!((format(&backups)?, stored()? < 64 << 10), (json!(1), true));
+
+    store(&client, "b3").await?;
+    backup(&backups).await?;
+    assert_eq!((format(&backups)?, holding(&backups).await?), (json!(1), vec![false, false]));
+    backups.ok("verify --all").await?;
+    backups.ok("restore --overwrite").await?;
+    assert_eq!(words(&client).await?, "b1 b2 b3");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_damaged_record_of_erasures_is_collected_from_the_backups() -> Result<()> {
+    let (_cluster, client, backups) = single().await?;
+    create(&client, "S", json!({})).await?;
+    store(&client, "a1 b1").await?;
+    let first = backup(&backups).await?;
+    erase(&backups, "S.a").await?;
+    backup(&backups).await?;
+    stream(&client, "DELETE", "S", Value::Null).await?;
+    backups.flip("erasures")?;
+
+    backups.ok(&format!("restore --backup {first}")).await?;
+
+    assert_eq!(words(&client).await?, "b1");
+    for is_damaged in [true, false] {
+        assert_eq!(backups.at_terminal("create", "").await?.1.contains("erasures is damaged"), is_damaged);
+    }
+    Ok(())
+}
