@@ -35,11 +35,21 @@ async fn backups_repair_a_lost_cluster_a_mistake_and_damage() -> Result<()> {
         operator.run(&export.command).await?;
     }
     undo_a_purge(&mut operator).await?;
+    go_back_in_time(&mut operator).await?;
     survive_damage(&mut operator).await?;
     operator.has_followed(&[PAGE])
 }
 
 async fn undo_a_purge(operator: &mut Operator) -> Result<()> {
+    operator.run(&format!("{NATS_AS_APP} consumer add ORDERS billing --pull --defaults")).await?;
+    operator.run("levee backup create").await?;
+    operator.run(&format!("{NATS_AS_APP} stream purge ORDERS --keep 387 --force")).await?;
+
+    operator.perform(&manual::task(PAGE, "Undo a purge", &[])?).await?;
+    operator.run(&format!("{NATS_AS_APP} consumer rm ORDERS billing --force")).await.map(drop)
+}
+
+async fn go_back_in_time(operator: &mut Operator) -> Result<()> {
     operator.run("levee backup create").await?;
     publish(operator, 100).await?;
     let time = operator.run("date -u +%FT%T.%NZ").await?;
