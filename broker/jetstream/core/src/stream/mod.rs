@@ -512,6 +512,7 @@ impl StreamMachine {
             self.sources.keep_redirected(&before, &settings);
         }
         self.rescan_copied(&before, &settings, view)?;
+        self.find_overdue(&settings, &reads, &mut removals)?;
         self.adopt_subject_limit(before.limits.per_subject, &settings, &reads, &mut removals)?;
         self.enforce(&settings, &reads, &mut removals)?;
         self.window.expire(self.clock, settings.duplicate_window);

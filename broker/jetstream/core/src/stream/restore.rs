@@ -189,6 +189,7 @@ impl StreamMachine {
                 retention::Store { messages: &mut self.messages, reads: &reads, removals: &mut removals };
             retention::interest_begins(self.level, &self.consumers, store)?;
         }
+        self.find_overdue(settings, &reads, &mut removals)?;
         self.adopt_subject_limit(None, settings, &reads, &mut removals)?;
         self.enforce(settings, &reads, &mut removals)?;
         self.has_foreign_subjects = true;

@@ -133,12 +133,6 @@ impl Expiries {
         self.slots.get(&slot_of(Hold::next_end(ticked)))?.entries.last().map(|entry| entry.seq)
     }
 
-    /// Whether a message is in that slot.
-    pub(crate) fn is_postponed(&self, seq: u64, ticked: Timestamp) -> bool {
-        let end = Hold::next_end(ticked);
-        self.is_due(seq, end, end, end)
-    }
-
     /// A slot, all of whose rows the next checkpoint replaces.
     fn rewrite(&mut self, number: i64) -> &mut Slot {
         let slot = self.slots.entry(number).or_default();

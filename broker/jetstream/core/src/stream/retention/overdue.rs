@@ -32,6 +32,10 @@ impl Overdue {
         self.size
     }
 
+    pub(crate) fn contains(&self, seq: u64) -> bool {
+        self.by_seq.contains_key(&seq)
+    }
+
     pub(crate) fn seqs(&self) -> impl Iterator<Item = u64> {
         self.by_seq.keys().copied()
     }
@@ -85,7 +89,7 @@ impl Overdue {
 impl Messages {
     /// Takes a message whose removal by its TTL was postponed, for any reason and perhaps not for the first time.
     pub(super) fn note_overdue(&mut self, seq: u64, reads: &Reads<'_>) -> Result<(), ReadFailed> {
-        if self.triggers.covers(seq) && self.is_live(seq) && !self.overdue.by_seq.contains_key(&seq) {
+        if self.triggers.covers(seq) && self.is_live(seq) && !self.overdue.contains(seq) {
             let kept = reads.outline(seq, self.tier.last(), |record| Kept {
                 bytes: indexed_bytes(record.stored_bytes(self.storage)),
                 subject: record.subject.into(),

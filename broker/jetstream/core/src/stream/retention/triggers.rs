@@ -105,11 +105,16 @@ impl Messages {
     /// How many of the newest messages the limits have room for, if that is not all. It takes their sizes for equal, and each
     /// subject for full.
     fn room(&self, limits: &Limits) -> Option<u64> {
-        let ((max_msgs, max_bytes), open) = (limits.evicting(), self.transactions.totals());
-        let by_count = max_msgs.map(|max| max.saturating_add(open.count));
-        let max_bytes = max_bytes.map(|max| max.saturating_add(open.bytes)).filter(|max| *max < self.bytes);
+        let ((max_msgs, max_bytes), open, overdue) =
+            (limits.evicting(), self.transactions.totals(), self.overdue.size());
+        let by_count = max_msgs.map(|max| max.saturating_add(open.count + overdue.count));
+        let max_bytes = max_bytes
+            .map(|max| max.saturating_add(open.bytes + overdue.bytes))
+            .filter(|max| *max < self.bytes);
         let by_bytes = max_bytes.map(|max| max / self.bytes.div_ceil(self.count.max(1)));
-        let by_subject = limits.per_subject.map(|limit| limit.saturating_mul(self.subjects.len() as u64));
+        let by_subject = limits
+            .per_subject
+            .map(|limit| limit.saturating_mul(self.subjects.len() as u64).saturating_add(overdue.count));
         [by_count, by_bytes, by_subject].into_iter().flatten().min().filter(|room| *room < self.count)
     }
 
@@ -187,10 +192,10 @@ impl StreamMachine {
         Some(Due { through, stored_until: limits.max_age.map(|age| now.plus(Nanos(-age.0))) })
     }
 
-    /// Whether a tick has spared a message whose TTL has ended.
+    /// Whether a message stays for a trigger although its TTL has ended.
     #[must_use]
     pub fn is_kept_past_ttl(&self, seq: Seq) -> bool {
-        self.expiries.is_postponed(seq.0, self.ticked)
+        self.messages.overdue.contains(seq.0)
     }
 
     /// The position of the slowest trigger, if a limit waits for it now.
@@ -201,7 +206,7 @@ impl StreamMachine {
         let is_awaited = limits.are_exceeded(messages)
             || messages.aged_and_held(limits, now).is_some()
             || messages.triggers.surplus_from.is_some()
-            || self.expiries.last_postponed(self.ticked).is_some();
+            || messages.overdue.size().count > 0;
         messages.triggers.from.filter(|_| is_awaited).map(Seq)
     }
 
@@ -383,8 +388,12 @@ mod tests {
                 skip_to(&mut bench, 6);
                 for round in 1..=4 {
                     assert_eq!(publish(&mut bench, 5, TTL, at(10 * round)), None);
-                    assert_eq!(first_at(&mut bench, at(10 * round + 2)), 1);
+                    // Otherwise the next block meets these messages before a tick does.
+                    if round % 2 == 0 {
+                        assert_eq!(first_at(&mut bench, at(10 * round + 2)), 1);
+                    }
                 }
+                assert!(bench.machine.due_for_triggers(at(42)).is_none_or(|due| due.through == 0));
                 bench.apply(&StreamCommand::DeleteMessage { now: at(50), seq: Seq(7) });
                 // The limit still holds for the rest.
                 publish(&mut bench, 9, "", at(50));

@@ -8,6 +8,7 @@ use crate::stream::messages::Removals;
 use crate::stream::publish::Offered;
 use crate::stream::reads::Reads;
 use crate::stream::state::Settings;
+use crate::stream::transactions::Hold;
 use crate::stream::{ReadFailed, StreamMachine};
 
 /// The most messages that one write removes beyond the chunk. It covers the longest history of a key.
@@ -37,17 +38,32 @@ impl StreamMachine {
         postponed.into_iter().try_for_each(|seq| self.messages.note_overdue(seq, reads))
     }
 
-    /// Does that for a block. While messages may be held, it is left to ticks, whose time tells where those were moved.
+    /// Does that for a block. While a transaction may hold messages, it is left to ticks, whose time tells where those were moved.
     pub(in crate::stream) fn expire_before_block(
         &mut self,
         settings: &Settings,
         reads: &Reads<'_>,
         removals: &mut Removals,
     ) -> Result<(), ReadFailed> {
-        if !self.level.expires_before_a_write() || self.may_outlive_ttl() {
+        if !self.level.expires_before_a_write()
+            || self.messages.transactions.holds_any(Hold::Brief, self.clock)
+        {
             return Ok(());
         }
         self.expire_by_ttl(settings, reads, removals)
+    }
+
+    /// Does the same before the limits first apply to a promoted or restored stream, which does not know its overdue messages yet.
+    pub(in crate::stream) fn find_overdue(
+        &mut self,
+        settings: &Settings,
+        reads: &Reads<'_>,
+        removals: &mut Removals,
+    ) -> Result<(), ReadFailed> {
+        if self.messages.triggers.from.is_none() {
+            return Ok(());
+        }
+        self.expire_before_block(settings, reads, removals)
     }
 
     /// If the block has left expired messages behind, removes those that could decide this write. False if they are too many.

@@ -132,7 +132,10 @@ impl StreamMachine {
         let end = seq_after(messages, first, count).min(messages.triggers.from.unwrap_or(u64::MAX));
         let run = (first, messages.last.min(end.saturating_sub(1)));
         for (subject, held) in messages.find(&Sought::default(), |_| true, run, count, reads)? {
-            if messages.counted_of(subject) > limit {
+            // With a limit of one, a later message has replaced this one even if it has expired since.
+            let count =
+                if limit == 1 { messages.subjects.at(subject).count } else { messages.counted_of(subject) };
+            if count > limit {
                 messages.triggers.surplus.remove(held.bytes);
                 messages.remove_oldest(subject, held, removals);
             }
