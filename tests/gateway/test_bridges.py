@@ -52,6 +52,19 @@ async def test_a_full_stream_withholds_acknowledgments_unless_it_has_opted_out(n
         await streams.update_stream(**config, metadata={"levee.confirm_mqtt": "yes"})
 
 
+async def test_a_device_rolls_up_only_its_own_topic(node):
+    streams = (await node.nats()).jetstream(timeout=TIMEOUT)
+    await streams.add_stream(name="S", subjects=["in.>"], allow_rollup_hdrs=True)
+    device = Paho(node.mqtt, V5, "device")
+
+    for topic, rollup in [("in/other", "sub"), ("in/a", "sub"), ("in/a", "all"), ("in/a", "sub")]:
+        device.publish(topic, "x", UserProperty=[("Nats-Rollup", rollup)])
+
+    state = (await streams.stream_info("S", subjects_filter=">")).state
+    assert (state.last_seq, state.subjects) == (3, {"in.other": 1, "in.a": 1})
+    device.disconnect()
+
+
 async def test_a_bus_stores_each_message_once_and_subscribers_get_the_original(node):
     await node.create("/v1/buses/b", {"subject": "in.{type}"})
     client = await node.nats()

@@ -111,11 +111,11 @@ impl<'a> Rollup<'a> {
             && PublishIntent::parse(header).is_ok_and(|intent| intent.rollup == Some(Rollup::All))
     }
 
-    /// The error for a rollup of a stream whose subjects the publisher's server does not know.
+    /// The error for a rollup that no server could compare with both the stream's subjects and the user's permissions.
     #[must_use]
     pub fn unverifiable() -> ApiError {
         ApiError::rollup_failed(
-            "a user with limited permissions can roll up a whole stream only in that stream's cluster",
+            "this rollup can not be authorized: send it as a NATS client of the stream's cluster",
         )
     }
 

@@ -171,9 +171,14 @@ impl<'a> RouteBuilder<'a> {
             guard.is_some_and(|guard| has_wildcard(subject) && !guard.may_publish_all(subject));
         let is_imported =
             route.crossings.iter().any(|next| matches!(next.kind, CrossingKind::Request { .. }));
-        route.refuses_stream_rollups = (is_imported
-            || guard.is_some_and(|guard| !guard.may_publish_all(b">")))
-            && !self.reaches_stream(route);
+        // A peer's interest may be that of its links.
+        let may_leave_cluster = || {
+            route.has_any(&|route| !route.leaves.is_empty())
+                || (route.has_any(&|route| !route.links.is_empty())
+                    && !route.has_any(&|route| route.sinks.iter().any(|sink| self.stage.is_stream(*sink))))
+        };
+        route.refuses_stream_rollups =
+            (is_imported || guard.is_some_and(|guard| !guard.may_publish_all(b">"))) && may_leave_cluster();
         route.prefer_this_cluster(self.router, &table.name, subject, self.stage.has_own() && !is_unchosen);
         if let Some(guard) = guard
             && let Some((stream, whole)) = change_of_whole(subject)
@@ -199,12 +204,6 @@ impl<'a> RouteBuilder<'a> {
         } else {
             guard.authorize_publish(subject)
         }
-    }
-
-    /// Whether a stream of this cluster gets the route's messages.
-    fn reaches_stream(&self, route: &Route) -> bool {
-        route.sinks.iter().any(|sink| self.stage.is_stream(*sink))
-            || route.crossings.iter().any(|next| self.reaches_stream(&next.route))
     }
 
     /// Whether `stream` is a partition in an account whose services get the route's requests.

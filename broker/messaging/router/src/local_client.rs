@@ -176,7 +176,7 @@ impl LocalClient {
         if chunk.is_empty() {
             publisher.refresh_routes();
         }
-        if !publisher.publish_to_stream(message.subject, InboundItem::append(chunk, message)) {
+        if !publisher.publish_to_stream(message, InboundItem::append(chunk, message)) {
             publisher.send_no_responders(message.subject, message.reply);
         }
         Ok(())

@@ -7,7 +7,7 @@ mod leaf;
 use std::sync::Arc;
 
 use levee_auth::permissions::{PermissionChecker, Verdict};
-use levee_protocol::api::{PubAck, Rollup, dead_letter_request};
+use levee_protocol::api::{ApiError, PubAck, Rollup, dead_letter_request};
 use levee_protocol::ids::AccountName;
 
 pub use self::confirmed::ConfirmingStream;
@@ -274,12 +274,16 @@ fn refuse_rollup(
         } else {
             return false;
         };
+    reject(router, account, message, &error);
+    true
+}
+
+fn reject(router: &Arc<Router>, account: &AccountName, message: MessageRef<'_>, error: &ApiError) {
     if !message.reply.is_empty() {
         let mut text = Vec::new();
-        PubAck::encode_rejection("", &error, &mut text);
+        PubAck::encode_rejection("", error, &mut text);
         router.batch().answer(account, message.reply, &text);
     }
-    true
 }
 
 /// The headers for a request whose dead-letter subject the user may not write. A server behind a link does not know the user.

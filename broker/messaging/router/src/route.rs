@@ -48,7 +48,7 @@ pub struct Route {
     pub(crate) checks_dead_letters: bool,
     /// Whether its subject has wildcards that match subjects on which the publisher may not publish.
     pub(crate) refuses_wildcard_rollups: bool,
-    /// Whether the publisher's subjects are limited, and no stream of this cluster would compare them with its own.
+    /// Whether the publisher's subjects are limited, and its messages may reach a stream in another cluster, which does not know that.
     pub(crate) refuses_stream_rollups: bool,
     /// Whether it is on the stage's list of routes with deliveries to count.
     pub(crate) is_uncounted: bool,
@@ -124,6 +124,11 @@ impl Route {
     /// Whether it has no destination in its own account.
     pub(super) fn is_empty(&self) -> bool {
         self.len() == 0 && self.queues.is_empty() && self.links.is_empty() && self.sinks.is_empty()
+    }
+
+    /// Whether it, or a route that continues it, has a property.
+    pub(super) fn has_any(&self, property: &dyn Fn(&Self) -> bool) -> bool {
+        property(self) || self.crossings.iter().any(|next| next.route.has_any(property))
     }
 
     pub(super) fn clear(&mut self) {

@@ -1,14 +1,15 @@
 //! Hot path: a publish in two halves, for a protocol that needs the streams' PubAcks for itself. Each stream gets a copy with
 //! another reply subject, to which no subscriber can respond. Subscribers get the message afterwards, as it was sent.
 
+use levee_protocol::api::Rollup;
 use levee_protocol::ids::AccountName;
 
-use super::{Published, Publisher, RouteId};
+use super::{Published, Publisher, RouteId, reject};
 use crate::crossing::{Crossing, CrossingKind};
 use crate::route::Route;
 use crate::services::ServiceRegistry;
 use crate::stage::{Stage, Staged};
-use crate::{InboundItem, SinkId};
+use crate::{InboundItem, MessageRef, SinkId};
 
 /// A stream that [confirms](crate::Services::confirms) a message.
 #[derive(Debug)]
@@ -53,9 +54,15 @@ impl Publisher {
     }
 
     /// Stages a message only for the stream that captures its subject, without mappings or permissions. False if there is none.
-    pub(crate) fn publish_to_stream(&mut self, subject: &[u8], item: InboundItem) -> bool {
+    pub(crate) fn publish_to_stream(&mut self, message: MessageRef<'_>, item: InboundItem) -> bool {
         let Some(account) = &self.account else { return false };
-        let mut sinks = self.router.services().resolve(&account.name, subject).sinks.into_iter();
+        // The first publisher has authorized only the message's own subject.
+        if Rollup::is_of_stream(message.header) || Rollup::wildcard(message.subject, message.header).is_some()
+        {
+            reject(&self.router, &account.name, message, &Rollup::unverifiable());
+            return true;
+        }
+        let mut sinks = self.router.services().resolve(&account.name, message.subject).sinks.into_iter();
         let Some(stream) = sinks.find(|sink| matches!(sink.id(), SinkId::Stream(_))) else { return false };
         let slot = self.stage.sink_slot(&account.name, stream);
         self.stage.sink_at(slot, item);
