@@ -291,7 +291,7 @@ async fn the_last_stream_of_a_chain_fails_exactly_the_publishes_whose_copies_it_
         json!({ "name": COPY, "subjects": [COPY], "max_msgs": 2, "discard": "new", "max_msg_size": 1000 });
     // This closes a cycle, in which the barriers must end.
     copy["republish"] = json!({ "src": COPY, "dest": "seen" });
-    let middle = json!({ "name": "MIDDLE", "republish": { "src": "MIDDLE", "dest": COPY } });
+    let middle = json!({ "name": "MIDDLE", "max_msgs": 1, "republish": { "src": "MIDDLE", "dest": COPY } });
     let source = json!({ "name": SOURCE, "subjects": [SOURCE, "seen"], "republish": { "src": SOURCE, "dest": "MIDDLE" } });
     for (server, (name, config)) in
         [(COPY, &copy), ("MIDDLE", &middle), (SOURCE, &source)].into_iter().enumerate()

@@ -1,12 +1,12 @@
 //! What a destination reports on one source's copies: those that it has rejected for their own size, headers or content, and
 //! whether the streams into which it republishes them in turn have stored them (broker/design/streams.md).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use futures::future::join_all;
 use levee_protocol::api::ApiError;
-use levee_protocol::ids::{GroupId, Seq};
+use levee_protocol::ids::GroupId;
 use levee_protocol::wire::headers::HeaderBlock;
 use levee_runtime::clock::monotonic;
 use levee_runtime::tasks;
@@ -18,72 +18,99 @@ use crate::stream::ingest::barrier::{Copies, Report};
 use crate::stream::ingest::republishing::{COPY_LIFETIME, REFUSAL_MEMORY};
 use crate::stream::{Replica, StreamHost};
 
-/// More than a source has in flight. Further rejections are only counted.
-const REJECTED_MAX: usize = 32_768;
+/// Far more than the copies that arrive between one and its barrier.
+const RECENT_MAX: usize = 65_536;
 /// No stream has a longer name, but a client can forge the header.
 const NAME_BYTES_MAX: usize = 512;
 
+/// The stream and the sequence of a message that was republished.
+type Original = (String, u64);
+
 /// One leader's recent copies from other streams.
 #[derive(Default)]
-pub(super) struct CopyReports(Mutex<State>);
-
-#[derive(Default)]
-struct State {
-    /// When and why a copy was rejected, by the stream and sequence of its original.
-    rejected: BTreeMap<(String, Seq), (Instant, String)>,
-    /// By destination, when copies were last republished to it, and the range of their sequences here.
-    relayed: BTreeMap<GroupId, (Instant, Seq, Seq)>,
+pub(super) struct CopyReports {
+    /// Why a copy was rejected.
+    rejected: Recent<String>,
+    /// The stream into which a copy was republished in turn, and its sequence here.
+    relayed: Recent<(GroupId, u64)>,
 }
 
-impl CopyReports {
-    /// Takes the header block of each rejected copy, and the reason.
-    pub(super) fn note_rejected<'a>(&self, copies: impl IntoIterator<Item = (&'a [u8], &'a str)>) {
-        let (now, rejected) = (monotonic(), &mut self.0.lock().rejected);
-        if rejected.len() >= REJECTED_MAX {
-            rejected.retain(|_, (at, _)| now < *at + COPY_LIFETIME);
+/// A fact about each of the latest copies.
+struct Recent<T>(Mutex<Facts<T>>);
+
+struct Facts<T> {
+    by_original: BTreeMap<Original, (Instant, T)>,
+    by_age: VecDeque<(Instant, Original)>,
+}
+
+impl<T> Default for Recent<T> {
+    fn default() -> Self {
+        Self(Mutex::new(Facts { by_original: BTreeMap::new(), by_age: VecDeque::new() }))
+    }
+}
+
+impl<T: Clone> Recent<T> {
+    fn insert(&self, original: Original, fact: T) {
+        let (now, Facts { by_original, by_age }) = (monotonic(), &mut *self.0.lock());
+        let mut is_full = by_age.len() >= RECENT_MAX;
+        while let Some((at, old)) =
+            by_age.pop_front_if(|(at, _)| std::mem::take(&mut is_full) || *at + COPY_LIFETIME < now)
+        {
+            // A retry may have replaced the fact.
+            if by_original.get(&old).is_some_and(|(latest, _)| *latest == at) {
+                by_original.remove(&old);
+            }
         }
-        let room = REJECTED_MAX.saturating_sub(rejected.len());
-        let copies =
-            copies.into_iter().filter_map(|(header, why)| Some((original(header)?, (now, why.to_owned()))));
-        rejected.extend(copies.take(room));
+        by_age.push_back((now, original.clone()));
+        by_original.insert(original, (now, fact));
     }
 
-    /// Records that a block with copies was republished into these streams.
-    pub(super) fn note_relayed(&self, destinations: &BTreeSet<GroupId>, (first, last): (Seq, Seq)) {
-        let (now, relayed) = (monotonic(), &mut self.0.lock().relayed);
-        relayed.retain(|_, (at, ..)| now < *at + COPY_LIFETIME);
-        for destination in destinations {
-            let known = relayed.entry(*destination).or_insert((now, first, last));
-            *known = (now, known.1.min(first), known.2.max(last));
-        }
-    }
-
-    fn relayed_since(&self, since: Instant) -> Vec<(GroupId, Seq, Seq)> {
-        let state = self.0.lock();
-        let recent = state.relayed.iter().filter(|(_, (at, ..))| *at + REFUSAL_MEMORY >= since);
-        recent.map(|(destination, (_, first, last))| (*destination, *first, *last)).collect()
-    }
-
-    fn rejected_since(&self, copies: &Copies, since: Instant) -> BTreeMap<u64, String> {
+    /// The facts about the copies that a barrier follows, by the sequences of their originals.
+    fn of(&self, copies: &Copies, asked_at: Instant) -> BTreeMap<u64, T> {
         let Some(source) = copies.sources.last().filter(|_| copies.first <= copies.last) else {
             return BTreeMap::new();
         };
-        let state = self.0.lock();
-        let range =
-            state.rejected.range((source.clone(), Seq(copies.first))..=(source.clone(), Seq(copies.last)));
-        let recent = range.filter(|(_, (at, _))| *at + REFUSAL_MEMORY >= since);
-        recent.map(|((_, seq), (_, why))| (seq.0, why.clone())).collect()
+        let facts = self.0.lock();
+        let range = facts.by_original.range((source.clone(), copies.first)..=(source.clone(), copies.last));
+        let recent = range.filter(|(_, (at, _))| *at + REFUSAL_MEMORY >= asked_at);
+        recent.map(|((_, seq), (_, fact))| (*seq, fact.clone())).collect()
     }
 }
 
-/// The stream and sequence that a copy was made of. Each stream of a chain appends its own.
-fn original(header: &[u8]) -> Option<(String, Seq)> {
-    let last = |wanted: &str| {
-        let values = HeaderBlock(header).iter().filter(|(name, _)| *name == wanted.as_bytes());
-        str::from_utf8(values.last()?.1).ok()
-    };
-    let stream = last("Nats-Stream").filter(|name| name.len() <= NAME_BYTES_MAX)?;
-    Some((stream.to_owned(), Seq(last("Nats-Sequence")?.parse().ok()?)))
+impl CopyReports {
+    /// Takes the header block of a copy that this stream has rejected.
+    pub(super) fn note_rejected(&self, header: &[u8], why: &str) {
+        if let [_, Some(original)] = last_originals(header) {
+            self.rejected.insert(owned(original), why.to_owned());
+        }
+    }
+
+    /// Takes the header block of any copy that this stream sends to another.
+    pub(super) fn note_sent(&self, header: &[u8], destination: GroupId) {
+        if let [Some(original), Some((_, own))] = last_originals(header) {
+            self.relayed.insert(owned(original), (destination, own));
+        }
+    }
+}
+
+/// The last two messages that a copy was made of, because each stream of a chain appends its name and sequence.
+fn last_originals(header: &[u8]) -> [Option<(&[u8], u64)>; 2] {
+    let (mut stream, mut last) = (None, [None, None]);
+    for (name, value) in HeaderBlock(header).iter() {
+        match name {
+            b"Nats-Stream" => stream = Some(value).filter(|name| name.len() <= NAME_BYTES_MAX),
+            b"Nats-Sequence" => {
+                let seq = str::from_utf8(value).ok().and_then(|text| text.parse().ok());
+                last = [last[1], stream.take().zip(seq)];
+            }
+            _ => {}
+        }
+    }
+    last
+}
+
+fn owned((stream, seq): (&[u8], u64)) -> Original {
+    (String::from_utf8_lossy(stream).into_owned(), seq)
 }
 
 impl Ingest {
@@ -95,45 +122,47 @@ impl Ingest {
         copies: &Copies,
         asked_at: Instant,
     ) -> Report {
-        let stream = replica.assignment();
+        let (stream, mut rejected) = (replica.assignment(), self.copy_reports.rejected.of(copies, asked_at));
         // In a cycle of streams, the barrier ends where it has been before.
-        let is_passed_on = !copies.sources.is_empty()
-            && stream.config.confirms_copies()
-            && !copies.sources.contains(&stream.config.name);
-        let relayed = if is_passed_on { self.copy_reports.relayed_since(asked_at) } else { Vec::new() };
-        let onward = relayed.into_iter().map(|(destination, first, last)| {
+        if !stream.config.confirms_copies() || copies.sources.contains(&stream.config.name) {
+            return Ok(rejected);
+        }
+        let mut relayed = BTreeMap::<GroupId, BTreeMap<u64, u64>>::new();
+        for (original, (destination, own)) in self.copy_reports.relayed.of(copies, asked_at) {
+            relayed.entry(destination).or_default().insert(own, original);
+        }
+        let onward = relayed.into_iter().map(|(destination, originals)| {
             let sources = [&copies.sources[..], std::slice::from_ref(&stream.config.name)].concat();
-            self.confirm_relayed(host, replica, destination, Copies { sources, first: first.0, last: last.0 })
+            self.confirm_relayed(host, destination, sources, originals)
         });
-        join_all(onward).await.into_iter().collect::<Result<(), _>>()?;
-        Ok(self.copy_reports.rejected_since(copies, asked_at))
+        for report in join_all(onward).await {
+            rejected.extend(report?);
+        }
+        Ok(rejected)
     }
 
-    /// Waits for the next stream of a chain. A copy that it rejects counts as rejected here.
+    /// Asks the next stream of a chain. `originals` maps this stream's sequences to those of its source.
     async fn confirm_relayed(
         &self,
         host: &Arc<StreamHost>,
-        replica: &Replica,
         destination: GroupId,
-        copies: Copies,
-    ) -> Result<(), ApiError> {
+        sources: Vec<String>,
+        originals: BTreeMap<u64, u64>,
+    ) -> Report {
+        let range = originals.keys().next().zip(originals.keys().next_back());
         // Nothing is missing from a stream that is gone.
-        let Some(name) = host.server.directory().name(destination) else { return Ok(()) };
+        let Some((name, (&first, &last))) = host.server.directory().name(destination).zip(range) else {
+            return Ok(BTreeMap::new());
+        };
         let explain = |why: &str| format!("it republishes into stream '{name}': {why}");
+        let stored =
+            self.republishing.copies_stored(host, destination, true, Copies { sources, first, last });
         // The source times out first, and this stream must still learn that the retries need their copies.
-        let stored = self.republishing.copies_stored(host, destination, true, copies);
         let stored = tasks::spawn("confirm relayed copies", stored).await.ok().flatten();
         let stored = stored.ok_or_else(ApiError::not_available)?;
         let rejected =
             stored.map_err(|error| ApiError { description: explain(&error.description), ..error })?;
-        for (seq, why) in rejected.unwrap_or_default() {
-            let why = explain(&why);
-            // Only the stored message names its original. Without it, all publishes of this barrier fail.
-            let Ok(Some(record)) = replica.read_messages(|_, view| view.record(Seq(seq))) else {
-                return Err(ApiError::stream_store_failed(why));
-            };
-            self.copy_reports.note_rejected([(&record.header[..], why.as_str())]);
-        }
-        Ok(())
+        let rejected = rejected.unwrap_or_default().into_iter();
+        Ok(rejected.filter_map(|(own, why)| Some((*originals.get(&own)?, explain(&why)))).collect())
     }
 }

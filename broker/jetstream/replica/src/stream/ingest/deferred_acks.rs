@@ -58,11 +58,14 @@ pub(crate) struct DeferredAcks {
     /// The latest error, and how many of the blocks that waited behind it are left. Their duplicates may be retries of the
     /// messages whose copies were refused.
     refusal: (Vec<u8>, usize),
+    /// The same for single messages, by their sequences.
+    rejections: BTreeMap<u64, (Vec<u8>, usize)>,
 }
 
 #[derive(Default)]
 struct Released {
     error: Option<Vec<u8>>,
+    rejections: BTreeMap<u64, Vec<u8>>,
     answers: Vec<Answer>,
     timed_out: bool,
     then: Option<Box<dyn FnOnce() + Send>>,
@@ -80,26 +83,25 @@ impl DeferredAcks {
     }
 
     /// Sends responses once the waits have completed and all earlier responses are sent.
-    pub(crate) fn send_after(
-        &mut self,
-        waits: Vec<CopyWait>,
-        mut answers: Vec<Answer>,
-        route: &mut RouteBatch,
-    ) {
+    pub(crate) fn send_after(&mut self, waits: Vec<CopyWait>, answers: Vec<Answer>, route: &mut RouteBatch) {
         if waits.is_empty() && self.is_empty() {
             return send(answers, route);
         }
         self.blocks.push_back(Box::pin(async move {
-            let waits = join_all(waits).await;
+            let mut waits = join_all(waits).await;
             let timed_out = waits.iter().flatten().any(|waited| waited.timed_out);
-            for waited in waits.iter().flatten().filter(|waited| !waited.rejections.is_empty()) {
-                for answer in answers.iter_mut().filter(|answer| answer.kind != AnswerKind::Other) {
-                    if let Some((_, text)) = waited.rejections.range(answer.seqs.clone()).next() {
-                        answer.text.clone_from(text);
-                    }
-                }
+            let rejections = waits
+                .iter_mut()
+                .flatten()
+                .flat_map(|waited| std::mem::take(&mut waited.rejections))
+                .collect();
+            Released {
+                error: waits.into_iter().find_map(Result::err),
+                rejections,
+                answers,
+                timed_out,
+                then: None,
             }
-            Released { error: waits.into_iter().find_map(Result::err), answers, timed_out, then: None }
         }));
     }
 
@@ -111,9 +113,11 @@ impl DeferredAcks {
 
     /// The next responses to send. Stays pending while there are none. Cancel safe.
     pub(crate) async fn next(&mut self) -> Vec<Answer> {
-        let Some(Released { error, mut answers, timed_out, then }) = self.blocks.next().await else {
+        let Some(Released { error, rejections, mut answers, timed_out, then }) = self.blocks.next().await
+        else {
             return std::future::pending().await;
         };
+        self.reject_single(rejections, &mut answers);
         let refused: &[AnswerKind] = if let Some(error) = error {
             self.refusal = (error, self.blocks.len());
             &[AnswerKind::Stored, AnswerKind::Duplicate]
@@ -133,6 +137,20 @@ impl DeferredAcks {
             then();
         }
         answers
+    }
+
+    /// Replaces the acks of the messages whose copies were rejected, in this block or in one that it waited behind.
+    fn reject_single(&mut self, new: BTreeMap<u64, Vec<u8>>, answers: &mut [Answer]) {
+        self.rejections.extend(new.into_iter().map(|(seq, text)| (seq, (text, self.blocks.len() + 1))));
+        for answer in answers.iter_mut().filter(|answer| answer.kind != AnswerKind::Other) {
+            if let Some((_, (text, _))) = self.rejections.range(answer.seqs.clone()).next() {
+                answer.text.clone_from(text);
+            }
+        }
+        self.rejections.retain(|_, (_, blocks_left)| {
+            *blocks_left -= 1;
+            *blocks_left > 0
+        });
     }
 
     /// The next responses to send, if they are ready.
@@ -206,6 +224,23 @@ mod tests {
         held.send_after(Vec::new(), answer("duplicate"), &mut route);
 
         for expected in ["unrelated", "refused", "duplicate"] {
+            assert_eq!(text(Some(held.next().await)).as_deref(), Some(expected));
+        }
+    }
+
+    #[tokio::test]
+    async fn a_rejected_copy_fails_its_own_publish_and_the_retry_behind_it() {
+        let (mut route, mut held) = (Router::new().batch(), DeferredAcks::default());
+        let rejected = Waited { rejections: [(1, b"rejected".to_vec())].into(), ..Waited::default() };
+        let other = answer("other").into_iter().map(|answer| Answer { seqs: 2..=3, ..answer }).collect();
+
+        held.send_after(vec![Box::pin(async { Ok(rejected) })], answer("original"), &mut route);
+        held.send_after(Vec::new(), other, &mut route);
+        held.send_after(Vec::new(), answer("duplicate"), &mut route);
+        assert_eq!(text(held.next_now()).as_deref(), Some("rejected"));
+        held.send_after(Vec::new(), answer("duplicate"), &mut route);
+
+        for expected in ["other", "rejected", "duplicate"] {
             assert_eq!(text(Some(held.next().await)).as_deref(), Some(expected));
         }
     }

@@ -390,7 +390,7 @@ impl Ingest {
 
     /// Notices the copies among refused messages. Takes the header block and the error of each.
     pub(super) fn note_copies_among<'a, 'e>(&self, refused: impl Iterator<Item = (&'a [u8], &'e ApiError)>) {
-        let (mut refusal, mut rejected) = (None, Vec::new());
+        let (mut refusal, mut dropped) = (None, 0);
         for (header, error) in refused {
             if Sender::of(header) != Sender::Republisher {
                 continue;
@@ -399,15 +399,15 @@ impl Ingest {
                 refusal = Some(error);
             } else if !is_routine(error) {
                 // The copy itself is the cause. No retry would store it, and it must not stop the other messages.
-                rejected.push((header, error.description.as_str()));
+                self.copy_reports.note_rejected(header, &error.description);
+                dropped += 1;
             }
         }
         if let Some(error) = refusal {
             self.republishing.note_refusal(error);
         }
-        if !rejected.is_empty() {
-            metrics::counter!(COPIES_DROPPED).increment(rejected.len() as u64);
-            self.copy_reports.note_rejected(rejected);
+        if dropped > 0 {
+            metrics::counter!(COPIES_DROPPED).increment(dropped);
         }
     }
 }

@@ -17,7 +17,7 @@ use super::{Composed, Composer, acked_seq};
 use crate::stream::Replica;
 use crate::stream::ingest::barrier::Copies;
 use crate::stream::ingest::deferred_acks::{CopyWait, DEFER_TIMEOUT, Waited};
-use crate::stream::ingest::republishing::{Sender, destination};
+use crate::stream::ingest::republishing::destination;
 
 impl Composer {
     /// Completes when the copies of a range of messages are stored in `destination`, or are recorded as unconfirmed.
@@ -104,13 +104,11 @@ impl Composer {
             let is_replicated =
                 composition.republishes() && replica.read(|machine, _| machine.site().is_replicated());
             let mut published = |subject: &[u8], header: &[u8]| {
-                into.extend(destination(
-                    self.host.server.directory(),
-                    account,
-                    subject,
-                    header,
-                    is_replicated,
-                ));
+                let directory = self.host.server.directory();
+                if let Some(group) = destination(directory, account, subject, header, is_replicated) {
+                    into.insert(group);
+                    self.copy_reports.note_sent(header, group);
+                }
             };
             for record in &missed {
                 // The previous sequence on its subject is no longer known.
@@ -129,13 +127,6 @@ impl Composer {
         }
         route.flush();
         self.republishing.note_copies(&into);
-        let is_copy = |position| Sender::of(composed.block.record(position).header) == Sender::Republisher;
-        if !into.is_empty()
-            && (0..composed.block.count()).any(is_copy)
-            && let Some(range) = acked_range(replies)
-        {
-            self.copy_reports.note_relayed(&into, range);
-        }
         into
     }
 
