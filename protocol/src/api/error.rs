@@ -392,7 +392,7 @@ mod tests {
     #[test]
     fn numbers_are_unique_and_ascending() {
         assert!(ERRORS.windows(2).all(|pair| pair[0].err_code < pair[1].err_code));
-        assert_eq!(ERRORS.len(), 268);
+        assert_eq!(ERRORS.len(), 271);
     }
 
     #[test]

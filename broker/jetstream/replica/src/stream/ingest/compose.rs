@@ -607,10 +607,11 @@ mod tests {
     use levee_protocol::api::{Republish, StreamConfig};
     use levee_protocol::command::StreamCommand;
     use levee_protocol::ids::NodeId;
+    use levee_protocol::time::Nanos;
     use levee_protocol::wire::Span;
     use levee_raft::LocalNetwork;
-    use levee_router::InboundItem;
     use levee_router::local_client::LocalClient;
+    use levee_router::{InboundItem, MessageRef};
     use levee_storage::MemoryDisk;
 
     use super::*;
