@@ -161,6 +161,8 @@ async fn it_erases_a_key_an_object_and_a_subject_of_a_partitioned_stream() -> Re
     assert_eq!(parts.info().await?["state"]["messages"], 5);
     let refusal = erase(&cluster, "OBJ_f --subject $O.f.M.* --yes").await?.failure()?;
     ensure!(refusal.contains("name one object"), "{refusal}");
+    let refusal = erase(&cluster, "OBJ_f --subject $O.f.M.YW5uYQ --yes").await?.failure()?;
+    ensure!(refusal.contains("pad its name"), "{refusal}");
     Ok(())
 }
 
@@ -222,7 +224,7 @@ async fn it_is_refused_without_consent_and_for_a_protected_stream() -> Result<()
         ensure!(response["error"].is_object(), "{response}");
     }
     let plan = erase(&cluster, "PLAIN --subject other --dry-run").await?.success()?;
-    ensure!(plan.contains("does not capture other"), "{plan}");
+    ensure!(plan.contains("has no message on other"), "{plan}");
     for stream in streams {
         assert_eq!(stream.info().await?["state"]["messages"], 1);
     }

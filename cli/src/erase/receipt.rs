@@ -185,6 +185,9 @@ impl Receipt {
             .collect();
         not_erased.extend(file_systems);
         not_erased.push("the subjects and message ids, which may stay in indexes".to_owned());
+        not_erased.push(
+            "streams that `backup restore --as` has made, and dead letters of deleted consumers".to_owned(),
+        );
         not_erased
             .push("copies in other accounts and clusters, and on servers that once had a replica".to_owned());
         let is_complete = erased.iter().all(|one| one.stage() == Stage::Done);
@@ -221,7 +224,9 @@ pub(super) fn describe_plan(stream: &str, subject: &str, plan: &Plan) -> String 
 }
 
 pub(super) fn uncaptured(stream: &str, subject: &str) -> String {
-    format!("Check the subject: stream {stream} does not capture {subject}.")
+    format!(
+        "Check the subject: stream {stream} has no message on {subject}, and does not capture or keep that subject."
+    )
 }
 
 fn selected(selection: &Selection) -> String {

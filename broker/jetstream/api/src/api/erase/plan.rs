@@ -68,8 +68,8 @@ pub(in crate::api) async fn plan(cx: &Context<'_>) -> ApiResult {
 
     let nodes = configs.iter().map(|config| Node { config, dead_letters: &[] });
     let graph = Graph::new(cx.jetstream.nodes.domain(), nodes, &Trigger::among(&resources));
-    let takes_others = config.origins().next().is_some() || config.subject_transform.is_some();
-    let is_captured = takes_others || captures(config, &subject);
+    let has_matches = steps.iter().any(|step| step.messages > Some(0));
+    let is_captured = has_matches || may_store(config, &subject);
     let copies = copies(&graph, &configs, &steps).into_iter().collect();
     Ok(cx.request.endpoint.success(&Plan { steps, copies, is_captured, last_backup }))
 }
@@ -80,6 +80,14 @@ fn is_named(config: &StreamConfig, name: &str) -> bool {
 
 fn captures(config: &StreamConfig, filter: &str) -> bool {
     config.subjects.iter().any(|own| subject::collides(own.as_bytes(), filter.as_bytes()))
+}
+
+/// Whether the stream could store a message under such a subject.
+fn may_store(config: &StreamConfig, filter: &str) -> bool {
+    let is_transformed = config.subject_transform.as_ref().map(|transform| {
+        transform.src.is_empty() || subject::is_subset(filter.as_bytes(), transform.src.as_bytes())
+    });
+    config.origins().next().is_some() || is_transformed.map_or_else(|| captures(config, filter), |is| !is)
 }
 
 /// In an object store, the step for the chunks of the object that `filter` names. It comes first, because only the object's
@@ -100,7 +108,7 @@ async fn chunks(
         return Ok(None);
     }
     let tokens: Vec<&str> = filter.tokens().collect();
-    let (["$O", bucket, "M", _, ..], true) = (&tokens[..], filter.is_literal()) else {
+    let (["$O", bucket, "M", name, ..], true) = (&tokens[..], filter.is_literal()) else {
         return Err(ApiError::erasure_refused(
             "in an object store, name one object as $O.<bucket>.M.<its name in base64url>, or all with >",
         ));
@@ -109,6 +117,12 @@ async fn chunks(
     let found = match cx.jetstream.local_api.send(account, Endpoint::MessageGet, &config.name, &request).await
     {
         Ok(MessageFound { message }) => message,
+        // Many encoders leave out the padding, and the client libraries do not.
+        Err(error) if error.err_code == code::NO_MESSAGE_FOUND && !name.len().is_multiple_of(4) => {
+            return Err(ApiError::erasure_refused(
+                "no object has this subject: pad its name in base64url with = to a multiple of four characters",
+            ));
+        }
         Err(error) if error.err_code == code::NO_MESSAGE_FOUND => return Ok(None),
         Err(error) => return Err(error),
     };
