@@ -34,7 +34,13 @@ pub(crate) fn align(rows: impl IntoIterator<Item = impl AsRef<[String]>>) -> Str
 
 /// Names and errors come from servers and their clients, and must not control the terminal.
 pub(crate) fn printable(text: &str) -> String {
-    text.chars().map(|char| if char.is_control() { char::REPLACEMENT_CHARACTER } else { char }).collect()
+    // Unicode's separators of lines, and its controls of the direction of text, which would reorder a row.
+    let changes_layout = |char| matches!(char, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    text.chars()
+        .map(
+            |char| if char.is_control() || changes_layout(char) { char::REPLACEMENT_CHARACTER } else { char },
+        )
+        .collect()
 }
 
 /// Writes to stdout. A closed pipe does not stop a failover halfway.
