@@ -27,6 +27,7 @@ use levee_upkeep::recovery::Recovery;
 use levee_upkeep::scrub::Scrubber;
 
 use crate::JetStream;
+use crate::api::audit::merges::Merges;
 use crate::api::spanning;
 use crate::api_stats::ApiStats;
 use crate::lanes::Lanes;
@@ -68,6 +69,7 @@ impl JetStream {
                 server: Arc::clone(&host.server),
                 host,
                 backups,
+                merges: Merges::default(),
                 rebuilds,
                 local_api,
                 lanes: Lanes::default(),

@@ -20,6 +20,7 @@ use levee_upkeep::scrub::Scrubber;
 
 use self::bus_intake::BusIntake;
 use self::endpoints::FrontendEndpoints;
+use crate::api::audit::merges::Merges;
 use crate::api_stats::ApiStats;
 use crate::lanes::Lanes;
 use crate::options::OptionLocks;
@@ -34,6 +35,8 @@ pub struct JetStream {
     pub host: Arc<StreamHost>,
     /// Snapshots and restores.
     pub backups: Arc<Backups>,
+    /// The merges from backups that the audit log has recorded.
+    pub(crate) merges: Merges,
     /// Replication between sites.
     pub replicator: Arc<Replicator>,
     /// Changes and copies of the event gateway's resources.

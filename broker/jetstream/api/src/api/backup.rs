@@ -171,7 +171,10 @@ async fn merge(cx: &Context<'_>) -> ApiResult {
     let block = block
         .filter(|block| (1..=MERGED_MAX).contains(&(block.count() as usize)))
         .ok_or_else(ApiError::bad_request)?;
-    let messages = merging::store(&cx.jetstream.host, &cx.local_leader()?, &block).await?;
+    let led = cx.local_leader()?;
+    // First, because a request that fails may have added its messages.
+    audit::merges::record(cx);
+    let messages = merging::store(&cx.jetstream.host, &led, &block).await?;
     Ok(cx.request.endpoint.success(&Merged { messages }))
 }
 

@@ -8,7 +8,7 @@
 
 mod account_info;
 mod account_purge;
-mod audit;
+pub(crate) mod audit;
 mod backup;
 mod catch_up;
 mod consumer_create;

@@ -2,11 +2,13 @@
 //!
 //! Such a request is a linearizable read. The rule runs on the applied state once to see whether a quorum round is worth it, and
 //! again after that round and the writes in flight, which it must not overtake. In every other case the command is proposed,
-//! also if the round fails, so errors are those of the log. What a proposed command changes goes to the audit log.
+//! also if the round fails, so errors are those of the log. What a proposed command changes goes to the audit log,
+//! as does one whose outcome is unknown, because its retry would find nothing left to change.
 
 use levee_broker_core::consumer::CreateRequest;
 use levee_broker_core::meta::MetaReply;
 use levee_broker_core::stream::{ConsumerCreated, Reply};
+use levee_protocol::api::StreamConfig;
 use levee_protocol::command::{MetaCommand, StreamCommand};
 use levee_protocol::ids::ConsumerName;
 use levee_raft::ProposeError;
@@ -23,7 +25,8 @@ pub(super) async fn decide_stream(
 ) -> Result<MetaReply, ProposeError> {
     let meta = cx.jetstream.nodes.meta();
     let unchanged = || meta.read(|machine| machine.reply_if_unchanged(command));
-    if unchanged().is_some()
+    let may_change = unchanged().is_none();
+    if !may_change
         && let Some(group) = meta.group()
         && group.read_barrier().await.is_ok()
         && group.earlier_proposals_applied().await
@@ -33,12 +36,24 @@ pub(super) async fn decide_stream(
     }
     let config = || meta.read(|machine| machine.whole_config(cx.account, cx.request.stream).cloned());
     let old = config();
-    let reply = meta.propose(command).await?;
+    let reply = meta.propose(command).await.inspect_err(|failure| match command {
+        _ if !may_change || !failure.may_be_committed() => {}
+        MetaCommand::CreateStream { config, .. } => {
+            declarations::stream(cx, old.as_ref(), config, Some(failure))
+        }
+        MetaCommand::UpdateStream { config, .. } => {
+            let Some(old) = &old else { return };
+            let num_replicas = if config.num_replicas == 0 { old.num_replicas } else { config.num_replicas };
+            let new = StreamConfig { num_replicas, ..(**config).clone() };
+            declarations::stream(cx, Some(old), &new, Some(failure));
+        }
+        _ => {}
+    })?;
     match &reply {
-        MetaReply::Created(stream) => declarations::stream(cx, None, &stream.config),
+        MetaReply::Created(stream) => declarations::stream(cx, None, &stream.config, None),
         MetaReply::Updated { .. } | MetaReply::Partitions(_) => {
             if let Some(new) = config() {
-                declarations::stream(cx, old.as_ref(), &new);
+                declarations::stream(cx, old.as_ref(), &new, None);
             }
         }
         _ => {}
@@ -53,7 +68,8 @@ pub(super) async fn decide_consumer(
     name: &ConsumerName,
     command: &StreamCommand,
 ) -> Result<Reply, ProposeError> {
-    if reply_if_unchanged(led, command).is_some()
+    let may_change = reply_if_unchanged(led, command).is_none();
+    if !may_change
         && read_queue::barrier_for_write(cx.jetstream, led).await
         && let Some(reply) = reply_if_unchanged(led, command)
     {
@@ -65,12 +81,20 @@ pub(super) async fn decide_consumer(
         })
     };
     let old = durable();
-    let reply = led.replica.commit(command).await?;
+    let reply = led.replica.commit(command).await.inspect_err(|failure| {
+        if let StreamCommand::CreateConsumer { config, .. } = command
+            && config.is_durable()
+            && may_change
+            && failure.may_be_committed()
+        {
+            declarations::consumer(cx, name, old.as_ref(), config, Some(failure));
+        }
+    })?;
     if let (Reply::Consumer(consumer), Some(new)) = (&reply, durable())
         // Of concurrent creates, only one has created it.
         && (consumer.created || old.is_some())
     {
-        declarations::consumer(cx, name, old.as_ref().filter(|_| !consumer.created), &new);
+        declarations::consumer(cx, name, old.as_ref().filter(|_| !consumer.created), &new, None);
     }
     Ok(reply)
 }

@@ -57,7 +57,7 @@ pub(crate) async fn post(
         return Err(Problem::bad_request(format_args!("a request has at most {LIMIT_MAX} sequences")));
     }
     actor.log(format_args!("redrive {seqs:?} of stream {:?}", stream.as_str()));
-    let client = actor.client;
+    let client = actor.audited(&actor.client);
     client.require_api(Endpoint::MessageDelete, &[stream.as_str()])?;
     let gateway = console.monitor.sessions.router().find_services::<Management>();
     let info = client.streams.call(&call::stream_info(stream.as_str())).await?;

@@ -230,8 +230,28 @@ impl<'a, T> Change<'a, T> {
         resources::change(&gateway.jetstream.nodes, change).await?;
         catalog::refreshed(gateway).await;
         let (server, audited) = (&gateway.jetstream.server, self.audited(document));
-        audit::record(server, client.account(), audit::actor(server, client.streams.client()), audited).await;
+        let actor = audit::actor(server, client.streams.client());
+        if document.is_none() {
+            for child in self.children() {
+                let deleted = AuditedChange { name: format!("{}/{child}", audited.name), ..audited.clone() };
+                audit::record_later(server, client.account(), actor.clone(), deleted);
+            }
+        }
+        audit::record(server, client.account(), actor, audited).await;
         Ok(())
+    }
+
+    /// The relative paths of the resources that are deleted with this one.
+    fn children(&self) -> Vec<String> {
+        let Request { catalog, client, path, .. } = self.request;
+        let bus = match path.as_slice() {
+            [kind, name] if kind == BUSES => catalog.find_bus(client.account(), name),
+            _ => None,
+        };
+        let Some(bus) = bus else { return Vec::new() };
+        let triggers = bus.triggers.keys().map(|name| format!("triggers/{name}"));
+        let types = bus.types.keys().map(|name| format!("types/{name}"));
+        triggers.chain(types).chain(bus.schedules.keys().map(|name| format!("schedules/{name}"))).collect()
     }
 
     /// The change for the audit log. It names the fields that differ, but not their values, which may be secrets.

@@ -1,51 +1,86 @@
 //! What the audit log records of groups: positions that an admin client sets or deletes, and deleted groups.
 //!
-//! A consumer that assigns its own partitions commits with the same request as an admin client. It differs in that it names the leader
-//! epoch of what it has read or, with an older library, keeps moving forward on one connection.
+//! A consumer that assigns its own partitions commits with the same request as an admin client, and no field tells them apart. So every
+//! such commit is recorded, except those of a steady reader: a connection that keeps advancing the position that it has set itself.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join;
 use kafka_protocol::messages::{OffsetCommitRequest, OffsetCommitResponse};
 use levee_kafka_groups::{Request, Response};
 use levee_kafka_wire::names::stream_of_topic;
 use levee_kafka_wire::report::group_reset;
+use levee_kafka_wire::request::Header;
 use levee_meta::audit;
 use levee_protocol::api::audit::{Actor, Change};
 use levee_runtime::clock;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use tokio::sync::mpsc;
 use tokio::time::Instant;
 
+use super::driver::Call;
 use crate::user::User;
 
 /// A commit after a longer pause does not continue the previous one.
 const COMMIT_PAUSE_MAX: Duration = Duration::from_secs(600);
+/// A connection that has advanced a partition's position so often in a row is taken for its reader.
+const RECORDED_ADVANCES: u8 = 5;
+/// Of one connection. Its commits in further partitions are all recorded.
+const PARTITIONS_MAX: usize = 10_000;
 
 /// By topic and partition.
-type Offsets = BTreeMap<String, BTreeMap<i32, i64>>;
+pub(super) type Offsets = BTreeMap<String, BTreeMap<i32, i64>>;
 
-/// The last commit of a connection that is no member of the group.
+/// The last commits of a connection that is no member of the group.
 #[derive(Default)]
-pub(crate) struct LastCommit(Mutex<Option<(Instant, String, Offsets)>>);
+pub(crate) struct LastCommit(Mutex<Positions>);
+
+#[derive(Default)]
+struct Positions {
+    group: String,
+    partitions: BTreeMap<(String, i32), Position>,
+}
+
+struct Position {
+    offset: i64,
+    at: Instant,
+    advances: u8,
+}
 
 impl LastCommit {
     /// Makes the next commit count as the first.
     pub(super) fn forget(&self) {
-        *self.0.lock() = None;
+        self.0.lock().partitions.clear();
     }
 
-    /// Notes a commit, and returns whether it continues the last one.
-    fn is_continued_by(&self, group: &str, offsets: &Offsets) -> bool {
-        let now = clock::monotonic();
-        let last = self.0.lock().replace((now, group.to_owned(), offsets.clone()));
-        last.is_some_and(|(at, last_group, last)| {
-            let moves_back = |(topic, partitions): (&String, &BTreeMap<i32, i64>)| {
-                let before = |index| last.get(topic).and_then(|partitions| partitions.get(index));
-                partitions.iter().any(|(index, offset)| before(index).is_some_and(|before| offset < before))
-            };
-            last_group == group && now - at <= COMMIT_PAUSE_MAX && !offsets.iter().any(moves_back)
-        })
+    /// Notes a commit. Returns the previous offsets of the partitions in which it repeats them, or reads on steadily.
+    fn note(&self, group: &str, offsets: &Offsets) -> Offsets {
+        let (now, mut last, mut continued) = (clock::monotonic(), self.0.lock(), Offsets::new());
+        if last.group != group {
+            *last = Positions { group: group.to_owned(), ..Positions::default() };
+        }
+        for (topic, partitions) in offsets.iter().filter(|(topic, _)| stream_of_topic(topic).is_some()) {
+            for (&index, &offset) in partitions {
+                let key = (topic.clone(), index);
+                let before = last.partitions.remove(&key);
+                let mut advances = 1;
+                if let Some(before) =
+                    before.filter(|one| one.offset <= offset && now - one.at <= COMMIT_PAUSE_MAX)
+                {
+                    advances = before.advances.saturating_add(u8::from(offset > before.offset));
+                    if offset == before.offset || advances > RECORDED_ADVANCES {
+                        continued.entry(topic.clone()).or_default().insert(index, before.offset);
+                    }
+                }
+                if last.partitions.len() < PARTITIONS_MAX {
+                    last.partitions.insert(key, Position { offset, at: now, advances });
+                }
+            }
+        }
+        continued
     }
 }
 
@@ -55,25 +90,54 @@ pub(super) struct Intent {
     actor: Actor,
     group: String,
     offsets: Offsets,
+    /// A partition gets no record if the group still has this offset, which the same connection has committed.
+    continued: Offsets,
+}
+
+/// Gets the coordinator's response to a client's request, and records what that has changed.
+pub(super) async fn ask(
+    queue: &mpsc::Sender<Call>,
+    user: &Arc<User>,
+    header: &Header,
+    request: Request,
+    intent: Option<Intent>,
+) -> Option<Response> {
+    let groups = match (&request, &intent) {
+        (Request::DeleteGroups(delete), _) => delete.groups_names.iter().map(|id| id.to_string()).collect(),
+        (Request::OffsetCommit(_), Some(intent)) => vec![intent.group.clone()],
+        _ => Vec::new(),
+    };
+    let call = |respond| Call::Client { user: Arc::clone(user), header: header.clone(), request, respond };
+    let Some(intent) = intent else { return super::ask(queue, call).await };
+    // The queue keeps their order, and the commit does not wait for another round of the coordinator.
+    let stored = super::ask(queue, |respond| Call::Offsets(groups, respond));
+    let (stored, response) = join(stored, super::ask(queue, call)).await;
+    match &response {
+        Some(response) => intent.conclude(user, &stored.unwrap_or_default(), response),
+        None => user.last_commit.forget(),
+    }
+    response
 }
 
 impl Intent {
-    /// `None` for reads and the requests of consumers.
+    /// `None` for reads and the requests of members.
     pub(super) fn of(user: &User, request: &Request) -> Option<Self> {
-        let (group, offsets) = match request {
+        let (group, offsets, continued) = match request {
             Request::OffsetCommit(commit) if commit.generation_id_or_member_epoch < 0 => {
-                let (group, offsets) = (commit.group_id.to_string(), offsets_set_by(commit)?);
-                (!user.last_commit.is_continued_by(&group, &offsets)).then_some((group, offsets))?
+                let (group, offsets) = (commit.group_id.to_string(), offsets_set_by(commit));
+                let continued = user.last_commit.note(&group, &offsets);
+                (group, offsets, continued)
             }
-            Request::OffsetDelete(delete) => (delete.group_id.to_string(), Offsets::new()),
+            Request::OffsetDelete(delete) => (delete.group_id.to_string(), Offsets::new(), Offsets::new()),
             Request::DeleteGroups(_) => Default::default(),
             _ => return None,
         };
-        Some(Self { actor: audit::actor(&user.server.jetstream.server, &user.client), group, offsets })
+        let actor = audit::actor(&user.server.jetstream.server, &user.client);
+        Some(Self { actor, group, offsets, continued })
     }
 
-    /// Records the parts of the request that have succeeded.
-    pub(super) fn conclude(mut self, user: &User, response: &Response) {
+    /// Records the parts of the request that have succeeded. `stored` has the offsets of its groups before it.
+    fn conclude(mut self, user: &User, stored: &BTreeMap<String, Offsets>, response: &Response) {
         let has_stored = |response: &OffsetCommitResponse| {
             response.topics.iter().flat_map(|topic| &topic.partitions).any(|one| one.error_code == 0)
         };
@@ -96,6 +160,12 @@ impl Intent {
                     for refused in topic.partitions.iter().filter(|partition| partition.error_code != 0) {
                         offsets.remove(&refused.partition_index);
                     }
+                    let offset_in =
+                        |all: &Offsets, index: &i32| all.get(topic.name.as_str())?.get(index).copied();
+                    offsets.retain(|index, _| {
+                        let before = stored.get(&self.group).and_then(|stored| offset_in(stored, index));
+                        before.is_none() || before != offset_in(&self.continued, index)
+                    });
                     if !offsets.is_empty() {
                         record(group_reset(&self.group, &topic.name, &offsets));
                     }
@@ -114,7 +184,16 @@ impl Intent {
             }
             Response::DeleteGroups(response) => {
                 for deleted in response.results.iter().filter(|result| result.error_code == 0) {
-                    record(Change { name: deleted.group_id.to_string(), ..Change::new("group.delete", "") });
+                    let name = deleted.group_id.to_string();
+                    let topics = stored.get(&name).into_iter().flat_map(Offsets::keys);
+                    let mut streams: Vec<String> =
+                        topics.filter_map(|topic| stream_of_topic(topic)).collect();
+                    if streams.is_empty() {
+                        streams.push(String::new());
+                    }
+                    for stream in streams {
+                        record(Change { name: name.clone(), ..Change::new("group.delete", &stream) });
+                    }
                 }
             }
             _ => {}
@@ -122,15 +201,11 @@ impl Intent {
     }
 }
 
-/// The offsets of a commit, unless it names the leader epoch of a record that was read.
-fn offsets_set_by(commit: &OffsetCommitRequest) -> Option<Offsets> {
+fn offsets_set_by(commit: &OffsetCommitRequest) -> Offsets {
     let mut offsets = Offsets::new();
     for topic in &commit.topics {
-        if topic.partitions.iter().any(|partition| partition.committed_leader_epoch >= 0) {
-            return None;
-        }
         let set = topic.partitions.iter().map(|one| (one.partition_index, one.committed_offset));
         offsets.entry(topic.name.to_string()).or_default().extend(set);
     }
-    Some(offsets)
+    offsets
 }

@@ -1,6 +1,7 @@
 //! The task of one coordinator. It handles all waiting requests, commits their writes together, and then responds. If it
 //! ends, the requests that it has are refused, and the next one loads the groups again.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use levee_replica::log::Log;
 use levee_runtime::{clock, tasks};
 use tokio::sync::{mpsc, oneshot};
 
+use super::audit::Offsets;
 use super::catalog::Catalog;
 use super::losses::Losses;
 use super::{WAITING_MAX, lag, store, transactions};
@@ -32,6 +34,8 @@ pub(super) enum Call {
     Checked(Request, oneshot::Sender<Response>),
     /// From the console, for the group with this id.
     Describe(String, oneshot::Sender<Option<GroupDetail>>),
+    /// For the audit log: the stored offsets of these groups.
+    Offsets(Vec<String>, oneshot::Sender<BTreeMap<String, Offsets>>),
     /// All partitions have applied this decision.
     Delivered(Decision),
 }
@@ -188,6 +192,18 @@ fn handle(
             coordinator.handle(now_ms, &caller, request, respond, catalog);
         }
         Call::Delivered(decision) => coordinator.complete(now_ms, &decision, catalog),
+        Call::Offsets(ids, respond) => {
+            let mut stored = BTreeMap::<String, Offsets>::new();
+            for id in BTreeSet::from_iter(ids) {
+                let Some((group, _)) = coordinator.describe(&id) else { continue };
+                let offsets = stored.entry(id).or_default();
+                for one in group.offsets {
+                    offsets.entry(one.topic).or_default().insert(one.partition, one.offset);
+                }
+            }
+            // The client may have disconnected.
+            let _ = respond.send(stored);
+        }
         Call::Describe(id, respond) => {
             let found = coordinator.describe(&id);
             // The console may have stopped waiting.

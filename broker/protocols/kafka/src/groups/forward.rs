@@ -25,9 +25,8 @@ use levee_router::outbound::TrafficCount;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
-use super::audit::{Intent, LastCommit};
-use super::driver::Call;
-use super::{ask, coordinator, encode};
+use super::audit::{Intent, LastCommit, ask};
+use super::{coordinator, encode};
 use crate::connection::Reply;
 use crate::server::Server;
 use crate::user::User;
@@ -175,15 +174,6 @@ async fn respond(
         listener: String::new(),
         last_commit: LastCommit::default(),
     });
-    let response = ask(&queue, |respond| Call::Client {
-        user: Arc::clone(&user),
-        header: header.clone(),
-        request,
-        respond,
-    })
-    .await?;
-    if let Some(intent) = audit {
-        intent.conclude(&user, &response);
-    }
+    let response = ask(&queue, &user, &header, request, audit).await?;
     Some(encode(&header, &response).ok()?.into_bytes())
 }

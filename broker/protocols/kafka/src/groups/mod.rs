@@ -152,11 +152,7 @@ pub(crate) async fn respond(user: Arc<User>, header: Header, request: Request) -
         return Box::pin(respond_without_coordinator(&user, &header, &request, intent)).await;
     };
     let refusal = refusal(&header, &request);
-    let call = |respond| Call::Client { user: Arc::clone(&user), header: header.clone(), request, respond };
-    let response = ask(&queue, call).await.unwrap_or(refusal);
-    if let Some(intent) = intent {
-        intent.conclude(&user, &response);
-    }
+    let response = audit::ask(&queue, &user, &header, request, intent).await.unwrap_or(refusal);
     let mut reply = encode(&header, &response)?;
     if matches!(response, Response::AddOffsetsToTxn(added) if added.error_code == 0) {
         reply.offsets_overdue = announcer.map(|id| awaited_offsets::begin_wait(account, id));

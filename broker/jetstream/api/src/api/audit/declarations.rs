@@ -8,9 +8,11 @@ use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::{ConsumerConfig, StreamConfig};
 use levee_protocol::ids::ConsumerName;
 use levee_protocol::time::Nanos;
+use levee_raft::ProposeError;
 use serde::Serialize;
 use serde_json::{Value, json};
 
+use super::{STREAM_RESTORE, outcome_unknown};
 use crate::api::context::Context;
 
 /// The settings that are nanoseconds.
@@ -25,34 +27,50 @@ const DURATIONS: [&str; 8] = [
     "priority_timeout",
 ];
 
-/// Records that the request has created or updated its stream.
-pub(in crate::api) fn stream(cx: &Context<'_>, old: Option<&StreamConfig>, new: &StreamConfig) {
+/// Records that the request has created or updated its stream. After a `failure` it may have, and `new` is what it has asked for.
+pub(in crate::api) fn stream(
+    cx: &Context<'_>,
+    old: Option<&StreamConfig>,
+    new: &StreamConfig,
+    failure: Option<&ProposeError>,
+) {
     let action = match old {
         Some(_) => "stream.update",
-        None if cx.request.endpoint == Endpoint::StreamRestore => "stream.restore",
+        None if cx.request.endpoint == Endpoint::StreamRestore => STREAM_RESTORE,
         None => "stream.create",
     };
-    let detail = old.map(|old| differences(&old.shown(), &new.shown()));
-    record(cx, Change::new(action, cx.request.stream), detail);
+    let detail = match old {
+        Some(old) => Some(differences(&old.shown(), &new.shown())),
+        None => new.restoring_from().map(|backup| format!("for the restore of backup {backup}")),
+    };
+    record(cx, Change::new(action, cx.request.stream), detail, failure);
 }
 
-/// Records that the request has created or updated a durable consumer.
+/// Records that the request has created or updated a durable consumer. After a `failure` it may have.
 pub(in crate::api) fn consumer(
     cx: &Context<'_>,
     name: &ConsumerName,
     old: Option<&ConsumerConfig>,
     new: &ConsumerConfig,
+    failure: Option<&ProposeError>,
 ) {
     let action = if old.is_some() { "consumer.update" } else { "consumer.create" };
     let change = Change { name: name.to_string(), ..Change::new(action, cx.request.stream) };
-    record(cx, change, old.map(|old| differences(old, new)));
+    // Only the stream completes a requested configuration, which until then differs in more than the request would change.
+    let detail = old.filter(|_| failure.is_none()).map(|old| differences(old, new));
+    record(cx, change, detail, failure);
 }
 
-/// An update has `differences`, and gets no record if they are empty.
-fn record(cx: &Context<'_>, change: Change, differences: Option<String>) {
-    if differences.as_deref() != Some("") {
-        super::record(cx, cx.account, Change { detail: differences.unwrap_or_default(), ..change });
+/// The `detail` of an update is its differences, and it gets no record if there are none.
+fn record(cx: &Context<'_>, change: Change, detail: Option<String>, failure: Option<&ProposeError>) {
+    if detail.as_deref() == Some("") {
+        return;
     }
+    let mut detail = detail.unwrap_or_default();
+    if let Some(failure) = failure {
+        detail = outcome_unknown(failure, &detail);
+    }
+    super::record(cx, cx.account, Change { detail, ..change });
 }
 
 /// Such as `max_age: 24h -> 1h, description`. Free text may hold a secret, so it is only named.

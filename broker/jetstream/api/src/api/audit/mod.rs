@@ -4,11 +4,14 @@
 //! |---|---|
 //! | this one | the table of recorded endpoints, and the facts that their requests and responses give |
 //! | `declarations` | creates and updates, which are recorded where they are known to change something |
+//! | `merges` | merges from a backup, whose many requests get one record |
 //! | `list` | `$JS.API.LEVEE.AUDIT` |
 
 pub(super) mod declarations;
 pub(super) mod list;
+pub(crate) mod merges;
 
+use std::fmt::Display;
 use std::time::Duration;
 
 use levee_broker_core::stream::ObjectChunks;
@@ -16,6 +19,7 @@ use levee_meta::audit;
 use levee_protocol::api::audit::{Actor, Change, STREAM_DELETE, STREAM_REPLACE};
 use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::envelope::{Strictness, parse_request};
+use levee_protocol::api::site::IMPORT_SITE;
 use levee_protocol::api::{AckPolicy, BucketKind, ConsumerConfig, MessageDeleteRequest, PurgeRequest, code};
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::{AccountName, StreamName};
@@ -26,6 +30,7 @@ use serde_json::Value;
 use crate::api::context::{ApiResult, Context};
 use crate::api::unavailable::{is_read, is_unavailable};
 
+const STREAM_RESTORE: &str = "stream.restore";
 /// How long a deletion waits for the number of its stream's messages.
 const COUNT_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -101,11 +106,12 @@ impl Intent {
                 change = Box::pin(deletion(cx, &account, Change { detail: String::new(), ..change })).await;
             }
             Endpoint::StreamPurge => {
-                let PurgeRequest { filter, .. } = parse_request(cx.body, Strictness::Lenient).ok()?;
-                // Clients remove the chunks that an upload has replaced. The stream refuses that for a listed object.
+                let PurgeRequest { filter, seq, keep } = parse_request(cx.body, Strictness::Lenient).ok()?;
+                // Clients remove the chunks that an upload has replaced. For a listed object, the stream refuses only this form.
                 if BucketKind::of_name(cx.request.stream) == Some(BucketKind::ObjectStore)
                     && ObjectChunks::is_subject(filter.as_bytes())
                     && !has_wildcard(filter.as_bytes())
+                    && (seq, keep) == (0, 0)
                 {
                     return None;
                 }
@@ -123,6 +129,10 @@ impl Intent {
             Endpoint::RebalanceMove => {
                 account = AccountName::parse(body["account"].as_str()?).ok()?;
                 body["stream"].as_str()?.clone_into(&mut change.stream);
+            }
+            // A restore fills a standby, and this is its last step.
+            Endpoint::SitePromote if body["from"] == IMPORT_SITE => {
+                change = Change::new(STREAM_RESTORE, cx.request.stream);
             }
             Endpoint::ClientsMove => change.stream.clear(),
             Endpoint::SiteRejoin if body["dry_run"] == true => return None,
@@ -148,8 +158,7 @@ impl Intent {
             }
             // Such an error is not retried, and says how far the request may have got.
             Err(error) if error.err_code == code::NOT_AVAILABLE && !is_unavailable(answer) => {
-                change.detail = format!("outcome unknown ({}) {}", error.description, change.detail);
-                change.detail.truncate(change.detail.trim_end().len());
+                change.detail = outcome_unknown(&error.description, &change.detail);
             }
             Err(_) => return,
         }
@@ -160,6 +169,11 @@ impl Intent {
             audit::record(&cx.jetstream.server, &account, Actor::from(cx.client), change).await;
         }
     }
+}
+
+/// The detail of a request that has failed, and may have taken effect.
+fn outcome_unknown(cause: &dyn Display, detail: &str) -> String {
+    format!("outcome unknown ({cause}) {detail}").trim_end().to_owned()
 }
 
 fn has_changed_nothing(endpoint: Endpoint, response: &Value) -> bool {
