@@ -3,17 +3,22 @@
 use std::process::Stdio;
 
 use anyhow::{Context as _, Result, ensure};
+use async_nats::Client;
 use levee_tests::program::Program;
 use serde_json::{Value, json};
 use tokio::process::Command;
 
-use crate::fixture::{Backups, Ran, bodies, create, fill, now, single, stream};
+use crate::fixture::{Backups, Ran, bodies, create, fill, holds, now, publish, single, stream};
 use crate::merge::merge;
 use crate::removals::{purge, store, words};
 
 async fn erase(backups: &Backups, subject: &str) -> Result<()> {
+    erase_in(backups, "S", subject).await
+}
+
+async fn erase_in(backups: &Backups, name: &str, subject: &str) -> Result<()> {
     let mut command = Command::new(Program::subject()?.path());
-    command.args(["erase", "S", "--account", "A", "--subject", subject, "--yes"]).env_clear();
+    command.args(["erase", name, "--account", "A", "--subject", subject, "--yes"]).env_clear();
     let ran = Ran::of(backups.start(command.stdin(Stdio::null()))?).await?;
     ensure!(ran.code == Some(0), "{ran:?}");
     Ok(())
@@ -55,7 +60,7 @@ async fn no_restore_of_an_earlier_backup_has_them_even_without_the_stream_and_th
     ensure!(report["notices"].to_string().contains("because they were erased: 1"), "{report}");
     stream(&client, "DELETE", "S", Value::Null).await?;
     create(&client, "S", json!({})).await?;
-    merge(&backups, "restore --merge --stream S").await?;
+    merge(&backups, "restore --merge --stream S --yes").await?;
     assert_eq!(words(&client).await?, "b1 b2");
     Ok(())
 }
@@ -149,5 +154,78 @@ async fn a_damaged_record_of_erasures_is_collected_from_the_backups() -> Result<
     for is_damaged in [true, false] {
         assert_eq!(backups.at_terminal("create", "").await?.1.contains("erasures is damaged"), is_damaged);
     }
+    Ok(())
+}
+
+async fn split(client: &Client) -> Result<()> {
+    let config = json!({ "name": "S", "subjects": ["S.>"], "metadata": { "levee.partitions": "4" } });
+    stream(client, "UPDATE", "S", config).await.map(drop)
+}
+
+#[tokio::test]
+async fn a_stream_that_has_got_partitions_since_the_backup_keeps_them_out() -> Result<()> {
+    let (_cluster, client, backups) = single().await?;
+    create(&client, "S", json!({})).await?;
+    store(&client, "a1 b1").await?;
+    backup(&backups).await?;
+    split(&client).await?;
+    erase(&backups, "S.a").await?;
+
+    backups.ok("restore --stream S --as COPY").await?;
+    backups.ok("restore --stream S --overwrite --yes").await?;
+
+    assert_eq!([bodies(&client, "S").await?, bodies(&client, "COPY").await?], [["b1"]; 2]);
+    Ok(())
+}
+
+#[tokio::test]
+async fn they_stay_out_of_the_partitions_that_a_restore_has_dropped_before_or_after_the_erasure() -> Result<()>
+{
+    for is_erased_first in [false, true] {
+        let (_cluster, client, backups) = single().await?;
+        create(&client, "S", json!({})).await?;
+        store(&client, "b1").await?;
+        let plain = backup(&backups).await?;
+        split(&client).await?;
+        for key in (0..20).flat_map(|key| [format!("S.a.{key}"), format!("S.b.{key}")]) {
+            publish(&client, &key, &key, "x").await?;
+        }
+        let partitioned = backup(&backups).await?;
+        if is_erased_first {
+            erase(&backups, "S.a.*").await?;
+        }
+        backups.ok(&format!("restore --overwrite --yes --backup {plain}")).await?;
+        if !is_erased_first {
+            erase(&backups, "S.a.*").await?;
+        }
+
+        backups.ok(&format!("restore --stream S --as COPY --backup {partitioned}")).await?;
+        backup(&backups).await?;
+        stream(&client, "DELETE", "S", Value::Null).await?;
+        backups.ok(&format!("restore --stream S --backup {partitioned}")).await?;
+
+        for name in ["COPY", "S"] {
+            assert_eq!(stream(&client, "INFO", name, Value::Null).await?["state"]["messages"], 21, "{name}");
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_chunks_of_an_erased_objects_earlier_version_stay_out() -> Result<()> {
+    let (_cluster, client, backups) = single().await?;
+    let config = async_nats::jetstream::object_store::Config { bucket: "o".into(), ..Default::default() };
+    let objects = async_nats::jetstream::new(client.clone()).create_object_store(config).await?;
+    objects.put("ann", &mut &b"first"[..]).await?;
+    objects.put("bob", &mut &b"stays"[..]).await?;
+    let first = backup(&backups).await?;
+    objects.put("ann", &mut &b"second"[..]).await?;
+    erase_in(&backups, "OBJ_o", "$O.o.M.YW5u").await?;
+    backup(&backups).await?;
+
+    backups.ok(&format!("restore --overwrite --yes --backup {first}")).await?;
+
+    holds(&client, "OBJ_o", 2).await?;
+    assert_eq!(bodies(&client, "OBJ_o").await?[0], "stays");
     Ok(())
 }

@@ -8,7 +8,7 @@ use levee_protocol::api::erasure::Erasure;
 use levee_protocol::feed::Lineage;
 use levee_protocol::record::RecordRef;
 use levee_protocol::subject::Trie;
-use levee_protocol::topic::PartitionName;
+use levee_protocol::topic::{PartitionName, partition_name};
 
 use crate::error::readable;
 use crate::format::{self, ERASURES, Erasures, KnownErasure, Manifest, Part, StreamEntry, StreamIndex};
@@ -161,7 +161,8 @@ impl KnownErasure {
 
     fn entry_in<'a>(&self, manifest: &'a Manifest) -> Option<&'a StreamEntry> {
         let account = manifest.account(&self.account)?;
-        account.stream(&self.stream).or_else(|| account.stream(before_split(&self.stream)))
+        let whole = before_split(&self.stream);
+        account.stream(whole).or_else(|| account.stream(&partition_name(whole, 0)))
     }
 
     fn is_held_by(&self, manifest: &Manifest) -> bool {
@@ -186,7 +187,7 @@ impl StreamIndex {
 }
 
 /// A stream that gets partitions continues as the first of them.
-fn before_split(stream: &str) -> &str {
+pub(crate) fn before_split(stream: &str) -> &str {
     PartitionName::parse(stream).filter(|own| own.index == 0).map_or(stream, |own| own.stream)
 }
 

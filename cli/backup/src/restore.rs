@@ -375,10 +375,11 @@ impl Run<'_> {
         account: &str,
         family: &str,
     ) -> Result<Vec<(String, Result<Saved, Error>)>, Error> {
-        let mut streams = Vec::new();
-        for (name, read) in self.point.family(self.repository, account, family).await? {
+        let (mut streams, members) = (Vec::new(), self.point.family(self.repository, account, family).await?);
+        let of_first = self.later_erasures_of_first(account, family, &members).await;
+        for (name, read) in members {
             streams.push(match read {
-                Ok(saved) => keep(&name, self.without_erased(account, saved).await)?,
+                Ok(saved) => keep(&name, self.without_erased(account, saved, &of_first).await)?,
                 Err(error) => (name, Err(error)),
             });
         }

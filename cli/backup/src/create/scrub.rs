@@ -26,9 +26,12 @@ pub(super) async fn scrub(repository: &Repository, index: &mut StreamIndex) -> R
     {
         let (batches, live) = repository.segment(segment).await?;
         let has_erased = |batch: &Batch| {
-            format::sequences(&batch.seqs)
-                .zip(0..)
-                .any(|(seq, at)| erased.covers(seq, &batch.block.record(at)))
+            format::sequences(&batch.seqs).zip(0..).any(|(seq, at)| {
+                // No erasure covers the chunks of an object's earlier versions.
+                let record = batch.block.record(at);
+                erased.covers(seq, &record)
+                    || due.iter().any(|one| seq <= one.last && one.selection.overwrites(&record))
+            })
         };
         if batches.iter().any(has_erased) {
             let data =
