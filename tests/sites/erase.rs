@@ -16,7 +16,7 @@ use crate::stream::Stream;
 /// Has no repetitions, so that it survives the compression of blocks and table files.
 const SECRET: &str = "Zq7#xW2!kV9$jH4%";
 
-fn erase(cluster: &Cluster, arguments: &str) -> impl Future<Output = Result<Output>> + use<> {
+pub(crate) fn erase(cluster: &Cluster, arguments: &str) -> impl Future<Output = Result<Output>> + use<> {
     let mut command = Command::new(cluster.program().path());
     command.arg("erase").args(arguments.split(' ')).args([
         "--no-context",

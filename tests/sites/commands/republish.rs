@@ -211,3 +211,28 @@ async fn the_positions_of_connectors_are_never_published() -> Result<()> {
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_message_that_was_erased_meanwhile_is_published_neither_by_a_rejoin_nor_by_force() -> Result<()> {
+    let mut sites = Sites::linked(1, 1).await?;
+    let east = sites.east.client().await?;
+    Stream::origin(&east, "S", json!({})).await?;
+    results(&sites.west, "protect --from east --all").await?;
+    sites.west.kill()?;
+    put(&east, "S.ann", "erased", &[]).await?;
+    put(&east, "S.bob", "stays", &[]).await?;
+    sites.east.kill()?;
+    sites.west.restart().await?;
+    results(&sites.west, "promote --from east --all --yes").await?;
+    crate::erase::erase(&sites.west.cluster, "S --subject S.ann --yes --json").await?.json()?;
+    sites.east.restart().await?;
+    sites.wait_for_link().await?;
+
+    let rejoined = site(&sites.east, "rejoin --from west --yes --json").await?.json()?.to_string();
+    let forced = failed(&sites.west, "republish --from east --all --yes --force").await?;
+
+    assert!(rejoined.contains("1 published, 0 already there, 1 kept, of which 1 were erased"), "{rejoined}");
+    assert_row(&forced, "S", "failed", "1 were erased");
+    assert_eq!(values(&sites.west.client().await?, "S").await?, ["stays"]);
+    Ok(())
+}

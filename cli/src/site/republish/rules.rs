@@ -2,6 +2,7 @@
 
 use anyhow::{Result, bail};
 use levee_client::republish::{self, EXPECTED_OF_SUBJECT, ID, ROLLUP};
+use levee_protocol::api::erasure::Erasure;
 use levee_protocol::api::{DiscardPolicy, Rollup, StoredMessage, StreamConfig, StreamInfo, fsync};
 use levee_protocol::record::Record;
 use levee_protocol::time::Timestamp;
@@ -45,6 +46,14 @@ pub(super) fn digest(id: &[u8], message: &Record) -> [u8; 32] {
         hash.update(part);
     }
     hash.finalize().into()
+}
+
+/// Whether an erasure would have removed the message, had the stream had it. Its sequence is of another history, so the time
+/// decides.
+pub(super) fn is_erased(erasures: &[Erasure], message: &Record) -> bool {
+    erasures
+        .iter()
+        .any(|erasure| message.timestamp.0 <= erasure.at && erasure.selection.matches(&message.borrowed()))
 }
 
 /// Why a message is never published.

@@ -6,6 +6,7 @@ use std::collections::HashMap;
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::FutureExt as _;
 use levee_client::republish::has_met_newer_value;
+use levee_protocol::api::erasure::Erasure;
 use levee_protocol::api::site::rejoin::PUBLISH;
 use levee_protocol::api::{MessageDeleteRequest, MessageSelector, StreamInfo, call, code};
 use levee_protocol::record::Record;
@@ -42,11 +43,15 @@ pub(super) struct Transfer<'a> {
     ids: HashMap<Vec<u8>, bool>,
     /// The same for their [digests](rules::digest).
     digests: HashMap<[u8; 32], bool>,
+    /// Those of the stream, or of all its partitions.
+    erasures: Vec<Erasure>,
     /// Whether the current diverged stream [displaces newer messages](rules::displaces_newer).
     lacks_room: bool,
     published: u64,
     present: u64,
     pub(super) kept: u64,
+    /// How many of those were erased.
+    erased: u64,
     pub(super) is_interrupted: bool,
 }
 
@@ -77,10 +82,12 @@ impl<'a> Transfer<'a> {
             publisher,
             ids: HashMap::new(),
             digests: HashMap::new(),
+            erasures: Vec::new(),
             lacks_room: false,
             published: 0,
             present: 0,
             kept: 0,
+            erased: 0,
             is_interrupted: false,
         }
     }
@@ -99,10 +106,14 @@ impl<'a> Transfer<'a> {
 
     pub(super) fn summary(&self) -> String {
         let verb = if self.command.options.dry_run { "would be published" } else { "published" };
-        format!("{} {verb}, {} already there, {} kept", self.published, self.present, self.kept)
+        let text = format!("{} {verb}, {} already there, {} kept", self.published, self.present, self.kept);
+        if self.erased == 0 {
+            return text;
+        }
+        format!("{text}, of which {} were erased; run `levee erase` on the diverged stream too", self.erased)
     }
 
-    /// Reads the stream, because its duplicate window has long forgotten the retries.
+    /// Reads the stream, because its duplicate window has long forgotten the retries. Also reads its erasures.
     async fn find_ids(&mut self) -> Result<()> {
         for source in &self.plan.sources {
             let mut pages = Pages::new(source.side, &source.info);
@@ -130,6 +141,8 @@ impl<'a> Transfer<'a> {
         for part in &parts {
             let is_blocked = part.stable_seq.is_some_and(|stable| stable < part.state.last_seq);
             ensure!(!is_blocked, "an open transaction hides messages of {}", part.config.name);
+            let erasures = self.here.api.call(call::erasures(&part.config.name)).await;
+            self.erasures.extend(erasures.context("list the stream's erasures")?.entries);
             let mut pages =
                 Pages { through: self.shared_through(&part.config.name), ..Pages::new(self.side, part) };
             while let Some(page) = pages.read().await? {
@@ -236,6 +249,10 @@ impl<'a> Transfer<'a> {
 
     async fn publish(&mut self, source: &Diverged<'_>, message: &Record, id: &[u8]) -> Result<Fate> {
         let (config, fork) = (&self.plan.target.config, self.fork(source));
+        if rules::is_erased(&self.erasures, message) {
+            self.erased += 1;
+            return Ok(Fate::Kept("the stream has erased such messages since it was stored"));
+        }
         if let Some(reason) = rules::obstacle(config, message) {
             return Ok(Fate::Kept(reason));
         }
