@@ -128,6 +128,9 @@ pub(crate) struct Restore {
     /// Merge only the messages whose subjects match this filter. May be repeated.
     #[arg(long, value_name = "FILTER", requires = "merge")]
     subject: Vec<String>,
+    /// Also merge what is in doubt: values whose keys may have been changed or deleted since, and jobs that may be finished.
+    #[arg(long, requires = "merge")]
+    force: bool,
     /// Replace streams and resources that exist. A stream is deleted when its replacement is whole.
     #[arg(long)]
     overwrite: bool,
@@ -265,6 +268,7 @@ impl Restore {
             overwrite: self.overwrite,
             merge: self.merge,
             subjects: self.subject,
+            force: self.force,
             promote: self.promote,
             replicas: self.replicas,
             no_placement: self.no_placement,

@@ -179,8 +179,9 @@ async fn a_queue_gets_back_no_finished_job_even_after_the_merged_ones_are_finish
     let (_cluster, client, backups) = single().await?;
     create(&client, "S", json!({ "retention": "workqueue" })).await?;
     store(&client, "a1 a2 a3 a4 a5").await?;
+    take(&client, "S", true).await?;
     backups.create().await?;
-    for is_acked in [true, false, true] {
+    for is_acked in [false, true] {
         take(&client, "S", is_acked).await?;
     }
     purge(&client, json!({})).await?;
@@ -311,5 +312,85 @@ async fn the_server_refuses_a_request_without_messages() -> Result<()> {
     let response = api(&client, "LEVEE.BACKUP.MERGE.S", &json!("no block")).await?;
 
     assert_eq!(response["error"]["description"], "bad request");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_key_whose_deletion_may_be_gone_too_comes_back_only_by_force() -> Result<()> {
+    for purge in [json!({}), json!({ "filter": "$KV.b.revoked" })] {
+        let (_cluster, client, backups) = single().await?;
+        let config =
+            async_nats::jetstream::kv::Config { bucket: "b".into(), history: 1, ..Default::default() };
+        let bucket = async_nats::jetstream::new(client.clone()).create_key_value(config).await?;
+        for key in ["stays", "revoked", "early"] {
+            bucket.put(key, "valid".into()).await?;
+        }
+        backups.create().await?;
+        stream(&client, "PURGE", "KV_b", json!({ "filter": "$KV.b.early" })).await?;
+        bucket.delete("revoked").await?;
+        stream(&client, "PURGE", "KV_b", purge.clone()).await?;
+
+        backups.fails("restore --merge --stream KV_b --yes", PROBLEMS, "--force adds them").await?;
+
+        assert_eq!(bucket.get("revoked").await?, None);
+        assert_eq!(bucket.get("early").await?.is_some(), purge["filter"].is_string());
+        merge(&backups, "restore --merge --stream KV_b --force").await?;
+        holds(&client, "KV_b", 3).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn jobs_that_no_consumer_has_covered_since_the_backup_come_back_only_by_force() -> Result<()> {
+    let (_cluster, client, backups) = single().await?;
+    create(&client, "S", json!({ "retention": "workqueue" })).await?;
+    store(&client, "a1 a2").await?;
+    backups.create().await?;
+    for is_acked in [false, true] {
+        take(&client, "S", is_acked).await?;
+    }
+    api_ok(&client, "CONSUMER.DELETE.S.c", &Value::Null).await?;
+    purge(&client, json!({})).await?;
+
+    backups.fails(MERGE, PROBLEMS, "--force adds them: 2").await?;
+
+    assert_eq!(merge(&backups, &format!("{MERGE} --force")).await?, 2);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_stream_that_was_created_again_gets_no_second_copy_of_what_it_sources() -> Result<()> {
+    let (_cluster, client, backups) = single().await?;
+    let sourcing = json!({ "subjects": ["S.>"], "sources": [{ "name": "O" }] });
+    create(&client, "O", json!({})).await?;
+    create(&client, "S", sourcing.clone()).await?;
+    publish(&client, "O.a", "1", "sourced").await?;
+    holds(&client, "S", 1).await?;
+    store(&client, "own").await?;
+    backups.create().await?;
+    stream(&client, "DELETE", "S", Value::Null).await?;
+    create(&client, "S", sourcing).await?;
+    holds(&client, "S", 1).await?;
+
+    backups.fails("restore --merge --stream S", PROBLEMS, "pass --yes").await?;
+    merge(&backups, MERGE).await?;
+
+    assert_eq!(words(&client).await?, "sourced own");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_subject_with_room_under_its_limit_gets_its_messages_back_behind_a_newer_one() -> Result<()> {
+    let (_cluster, client, backups) = single().await?;
+    create(&client, "S", json!({ "max_msgs_per_subject": 3 })).await?;
+    store(&client, "a1 a2 b1 b2").await?;
+    backups.create().await?;
+    purge(&client, json!({})).await?;
+    store(&client, "a3 b3 b4").await?;
+
+    backups.fails(MERGE, PROBLEMS, "its max_msgs_per_subject leaves no room").await?;
+    merge(&backups, &format!("{MERGE} --subject S.a")).await?;
+
+    assert_eq!(words(&client).await?, "a3 b3 b4 a1 a2");
     Ok(())
 }

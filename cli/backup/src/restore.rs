@@ -69,6 +69,8 @@ pub struct Options {
     pub merge: bool,
     /// The filters of the only subjects to merge. Empty for all.
     pub subjects: Vec<String>,
+    /// Also merge the values and jobs that are in doubt.
+    pub force: bool,
     /// Restore standbys and fenced streams as origins.
     pub promote: bool,
     /// The replicas of each stream. Default: as many as it had.

@@ -108,7 +108,7 @@ impl Run<'_> {
                 return Err(Error::Refused(format!("{damage}; {}", salvage::ADVICE)));
             }
             let live = Live::read(api, self.repository, &saved).await?;
-            let selection = Selection::of(self.repository, &saved, &live, &self.options.subjects).await?;
+            let selection = Selection::of(self.repository, &saved, &live, self.options).await?;
             parts.push(Part { saved, live, selection });
         }
         Ok(parts)
@@ -122,9 +122,10 @@ impl Merge {
         let count = |why| self.parts.iter().filter_map(|part| part.selection.skipped.get(&why)).sum::<u64>();
         let messages = self.parts.iter().map(|part| part.selection.seqs.count()).sum();
         let backup = self.parts.iter().map(|part| &part.saved.backups.id).min().cloned().unwrap_or_default();
-        if self.parts.iter().any(|part| part.live.is_recreated(&part.saved)) {
-            let text = "it was deleted and created again, so all messages of the backup count as removed";
-            report.notices.push(about(text.to_owned()));
+        if messages > 0 && self.parts.iter().any(|part| part.live.is_recreated(&part.saved)) {
+            let text = "it was deleted and created again, so it also gets the messages that were removed on purpose after the \
+                        backup, and those that applications have published again";
+            report.questions.push(about(text.to_owned()));
         }
         for (why, count) in
             Skipped::ALL.map(|why| (why, count(why))).into_iter().filter(|(_, count)| *count > 0)

@@ -7,7 +7,7 @@ use levee_protocol::api::backup::{Base, BaseRange, CutHead};
 use levee_protocol::api::erasure::Erasure;
 use levee_protocol::api::removal_log::RemovalLog;
 use levee_protocol::api::{ConsumerInfo, PublishIntent, Rollup, StreamConfig, call};
-use levee_protocol::feed::{Runs, Sweep};
+use levee_protocol::feed::{Runs, Sweep, gap};
 use levee_protocol::record::RecordRef;
 use levee_protocol::subject::Trie;
 use levee_protocol::time::Timestamp;
@@ -19,7 +19,7 @@ use crate::cut::{Beginning, Cut, for_each_message};
 use crate::key::random;
 use crate::restore::saved::Saved;
 use crate::restore::{histories, readers};
-use crate::{Error, Repository};
+use crate::{Error, Repository, format};
 
 /// A stream or a partition, as of one commit.
 pub(super) struct Live {
@@ -32,7 +32,7 @@ pub(super) struct Live {
     pub(super) erasures: Vec<Erasure>,
     /// The sequences of its messages.
     pub(super) seqs: Runs,
-    /// The originals of the messages that earlier merges have added.
+    /// The originals of the messages that earlier merges have added, or that came with a restored archive.
     pub(super) merged: HashSet<Origin>,
     /// Its subjects, if a message can replace another.
     pub(super) keys: HashMap<Box<[u8]>, Key>,
@@ -98,11 +98,13 @@ impl Live {
         };
         live.check(saved).map_err(Error::Refused)?;
         let mut seqs = Vec::new();
+        let copied_until =
+            saved.segments().map(|segment| segment.newest).max().filter(|_| live.is_recreated(saved));
         loop {
             seqs.extend(page.shrunk.iter().flat_map(|range| range.live.iter()));
             if let Some(messages) = &page.messages {
                 seqs.extend(messages.seqs.iter());
-                for_each_message(messages, |seq, record| live.note(seq, record, replaces))?;
+                for_each_message(messages, |seq, record| live.note(seq, record, replaces, copied_until))?;
             }
             if page.is_last {
                 return Ok(Self { seqs: seqs.into_iter().collect(), ..live });
@@ -135,8 +137,11 @@ impl Live {
         Err(format!("its messages cannot be merged: {reason}; --as restores a copy beside it"))
     }
 
-    fn note(&mut self, seq: u64, record: RecordRef<'_>, replaces: bool) {
+    fn note(&mut self, seq: u64, record: RecordRef<'_>, replaces: bool, copied_until: Option<i64>) {
         self.merged.extend(Origin::named_by(record));
+        // An archive keeps the sequences and times.
+        self.merged
+            .extend(copied_until.filter(|time| record.timestamp.0 <= *time).map(|_| Origin::of(seq, record)));
         if !replaces {
             return;
         }
@@ -147,6 +152,12 @@ impl Live {
             Some(Rollup::Subject) => self.rollups.insert(record.subject, origin),
             Some(Rollup::Invalid(_)) | None => {}
         }
+    }
+
+    /// Whether a message that had one of the sequences `after + 1..=through` is gone.
+    pub(super) fn lacks_any(&self, after: u64, through: u64) -> bool {
+        let skipped = gap::skipped(&self.head.lineage, self.head.last_seq, after, through);
+        after < through && format::within(&self.seqs, after + 1, through).count() + skipped < through - after
     }
 
     /// Whether the stream of the backup was deleted, and this one has taken its name.

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use levee_client::republish::ROLLUP;
 use levee_protocol::api::backup::CutHead;
 use levee_protocol::api::removal_log::Removal;
-use levee_protocol::api::{ConsumerConfig, ConsumerInfo, RetentionPolicy, StreamConfig};
+use levee_protocol::api::{BucketKind, ConsumerConfig, ConsumerInfo, RetentionPolicy, StreamConfig};
 use levee_protocol::feed::Runs;
 use levee_protocol::record::RecordRef;
 use levee_protocol::subject::{self, Trie};
@@ -21,7 +21,7 @@ use super::message::{self, Origin};
 use crate::erasures::Erased;
 use crate::repository::records;
 use crate::restore::saved::{Saved, is_expired};
-use crate::restore::{erased, histories, watchers};
+use crate::restore::{Options, erased, histories, watchers};
 use crate::{Error, Repository, format};
 
 /// The most messages that one stream or partition gets back in a run. Their sequences and subjects are kept in memory.
@@ -50,12 +50,15 @@ pub(super) enum Skipped {
     Deleted,
     Finished,
     Schedule,
+    Sourced,
+    MaybeReplaced,
+    MaybeFinished,
     Unexplained,
     TooLarge,
 }
 
 impl Skipped {
-    pub(super) const ALL: [Self; 9] = [
+    pub(super) const ALL: [Self; 12] = [
         Self::Merged,
         Self::Erased,
         Self::Expired,
@@ -63,6 +66,9 @@ impl Skipped {
         Self::Deleted,
         Self::Finished,
         Self::Schedule,
+        Self::Sourced,
+        Self::MaybeReplaced,
+        Self::MaybeFinished,
         Self::Unexplained,
         Self::TooLarge,
     ];
@@ -70,7 +76,7 @@ impl Skipped {
     /// What the plan says before their number.
     pub(super) const fn describe(self) -> &'static str {
         match self {
-            Self::Merged => "messages that an earlier merge has added",
+            Self::Merged => "messages that the stream has got back already",
             Self::Erased => erased::NOTICE,
             Self::Expired => "messages that stay out because they have expired",
             Self::Replaced => "messages that stay out because their key has a newer value",
@@ -79,6 +85,15 @@ impl Skipped {
                 "jobs that stay out because a worker may have finished them; a copy with --as has them"
             }
             Self::Schedule => "schedules that stay out because they would fire again",
+            Self::Sourced => {
+                "messages that stay out because the new stream reads its sources again; a copy with --as has them"
+            }
+            Self::MaybeReplaced => {
+                "values whose keys may have been changed or deleted after the backup, by writes that are gone too; --force adds them"
+            }
+            Self::MaybeFinished => {
+                "jobs that a consumer may have finished before it was deleted, since none of the backup covers them; --force adds them"
+            }
             Self::Unexplained => {
                 "messages that a purge or a delete may have removed, of which the stream has no record; a copy with --as has them"
             }
@@ -90,13 +105,14 @@ impl Skipped {
 
     /// Whether the merge should have brought such a message back.
     pub(super) const fn is_loss(self) -> bool {
-        matches!(self, Self::Unexplained | Self::TooLarge)
+        matches!(self, Self::MaybeReplaced | Self::MaybeFinished | Self::Unexplained | Self::TooLarge)
     }
 }
 
 /// Recognizes the messages that replace, or stand for, all earlier ones of their subject.
 pub(super) struct Keys {
-    has_limit: bool,
+    /// Whether each subject is a key. With a higher limit, the subjects of another stream are logs.
+    are_subjects: bool,
     compaction: Option<Compaction>,
     rolls_up: bool,
 }
@@ -104,11 +120,13 @@ pub(super) struct Keys {
 impl Keys {
     pub(super) fn of(config: &StreamConfig) -> Self {
         let compaction = Compaction::of(config).ok().flatten();
-        Self { has_limit: config.max_msgs_per_subject > 0, compaction, rolls_up: config.allow_rollup_hdrs }
+        let are_subjects =
+            config.max_msgs_per_subject == 1 || config.bucket_kind() == Some(BucketKind::KeyValue);
+        Self { are_subjects, compaction, rolls_up: config.allow_rollup_hdrs }
     }
 
     pub(super) fn has_key(&self, record: RecordRef<'_>) -> bool {
-        self.has_limit
+        self.are_subjects
             || self
                 .compaction
                 .as_ref()
@@ -144,17 +162,23 @@ struct Selector<'a> {
     has_lost_consumer: bool,
     /// Whether the stream has all messages that follow both the backup and its removals.
     has_all_later: bool,
+    /// The first end of a removal that may have taken a message which was stored after the backup.
+    blind_from: Option<u64>,
+    /// Whether such a message may have ended with its TTL.
+    has_blind_expiry: bool,
+    /// Whether the messages in doubt come back.
+    force: bool,
 }
 
 impl Selection {
-    /// Fails if the stream's limits have no room for them. `filters` selects subjects, unless it is empty.
+    /// Fails if the stream's limits have no room for them.
     pub(super) async fn of(
         repository: &Repository,
         saved: &Saved,
         live: &Live,
-        filters: &[String],
+        Options { subjects: filters, force, .. }: &Options,
     ) -> Result<Self, Error> {
-        let (selector, mut selection) = (Selector::new(saved, live), Self::default());
+        let (selector, mut selection) = (Selector::new(saved, live, *force), Self::default());
         let (mut groups, mut count) = (HashMap::<Box<[u8]>, Group>::new(), 0);
         let is_wanted = |record: &RecordRef<'_>| {
             filters.is_empty()
@@ -240,7 +264,7 @@ impl Selection {
 }
 
 impl<'a> Selector<'a> {
-    fn new(saved: &'a Saved, live: &'a Live) -> Self {
+    fn new(saved: &'a Saved, live: &'a Live, force: bool) -> Self {
         let (Live { head, log, .. }, then) = (live, &saved.cut.head);
         let (mut removals, mut consumers) = (Trie::new(), Trie::new());
         for removal in log.entries.iter().filter(|removal| !removal.filter.is_empty()) {
@@ -253,11 +277,13 @@ impl<'a> Selector<'a> {
             filters.extend(filters.is_empty().then_some(">"));
             filters.iter().for_each(|filter| consumers.insert(filter.as_bytes(), consumer));
         }
-        let is_after_backup = |time: i64| format::id_at(time) > saved.backups.id;
-        let lasting = live.consumers.iter().filter(|consumer| !is_after_backup(consumer.created.0));
+        let lasting = live.consumers.iter().filter(|consumer| !is_after_backup(saved, consumer.created.0));
         let lasting: BTreeSet<&String> = lasting.map(|consumer| &consumer.name).collect();
         let removed_to = log.entries.iter().map(|removal| removal.last).fold(saved.last_seq, u64::max);
         let is_recreated = live.is_recreated(saved);
+        let has_lost_later = |through: u64| !is_recreated && live.lacks_any(saved.last_seq, through);
+        let mut ends: Vec<u64> = log.entries.iter().map(|removal| removal.last).collect();
+        ends.sort_unstable();
         Self {
             saved,
             live,
@@ -271,11 +297,14 @@ impl<'a> Selector<'a> {
             removals,
             ranges: ranges.iter().collect(),
             has_hole: head.lineage.history().id() != then.lineage.history().id()
-                || (log.start > 0 && log.entries.first().is_none_or(|first| is_after_backup(first.at))),
+                || (log.start > 0
+                    && log.entries.first().is_none_or(|first| is_after_backup(saved, first.at))),
             consumers,
             has_lost_consumer: is_recreated || saved.consumers.iter().any(|name| !lasting.contains(name)),
-            has_all_later: format::within(&live.seqs, removed_to + 1, u64::MAX).count()
-                == head.last_seq.saturating_sub(removed_to),
+            has_all_later: !live.lacks_any(removed_to, head.last_seq),
+            blind_from: ends.get(ends.partition_point(|end| !has_lost_later(*end))).copied(),
+            has_blind_expiry: live.config.allow_msg_ttl && has_lost_later(head.last_seq),
+            force,
         }
     }
 
@@ -323,6 +352,18 @@ impl<'a> Selector<'a> {
         if HeaderBlock(record.header).get("Nats-Schedule").is_some() {
             return Err(Skipped::Schedule);
         }
+        if live.is_recreated(self.saved)
+            && !live.config.sources.is_empty()
+            && HeaderBlock(record.header).get("Nats-Stream-Source").is_some()
+        {
+            return Err(Skipped::Sourced);
+        }
+        if !self.force && has_key && self.may_be_replaced(record.subject) {
+            return Err(Skipped::MaybeReplaced);
+        }
+        if !self.force && self.is_queue() && !self.has_lasting_consumer(record.subject) {
+            return Err(Skipped::MaybeFinished);
+        }
         // The longest expectation, because an earlier message of the key may come back too.
         let header = message::header(origin, record, live, has_key.then_some(u64::MAX));
         let size = (header.len() + record.payload.len()) as i64;
@@ -333,11 +374,32 @@ impl<'a> Selector<'a> {
         Ok((returned.stored_bytes(live.config.storage), returned.framed_bytes()))
     }
 
+    /// Whether the key may have had a later value or deletion that is gone too. Nothing records the subjects of such messages.
+    fn may_be_replaced(&self, subject: &[u8]) -> bool {
+        let is_blind = |(_, last): &(u64, u64)| self.blind_from.is_some_and(|from| *last >= from);
+        self.has_blind_expiry
+            || self.ranges.last().is_some_and(is_blind)
+            || self.removals.find_match(subject, is_blind).is_some()
+    }
+
+    fn is_queue(&self) -> bool {
+        [&self.live.config, &self.saved.config]
+            .iter()
+            .any(|config| config.retention != RetentionPolicy::Limits)
+    }
+
+    /// Whether a consumer has covered the subject ever since the backup. Then no other can have finished its jobs alone.
+    fn has_lasting_consumer(&self, subject: &[u8]) -> bool {
+        self.consumers
+            .find_match(subject, |consumer| !is_after_backup(self.saved, consumer.created.0))
+            .is_some()
+    }
+
     /// No log has the acks. So a job counts as unfinished only while no consumer has reached it, which also holds for the copy
     /// that an earlier merge has added.
     fn may_be_finished(&self, seq: u64, subject: &[u8]) -> bool {
         let retention = self.live.config.retention;
-        if retention == RetentionPolicy::Limits && self.saved.config.retention == RetentionPolicy::Limits {
+        if !self.is_queue() {
             return false;
         }
         let has_reached = |consumer: &&ConsumerInfo| consumer.delivered.stream_seq.0 >= seq;
@@ -346,6 +408,10 @@ impl<'a> Selector<'a> {
             || (!self.consumers.has_match(subject)
                 && (retention == RetentionPolicy::Interest || !self.has_all_later))
     }
+}
+
+fn is_after_backup(saved: &Saved, time: i64) -> bool {
+    format::id_at(time) > saved.backups.id
 }
 
 /// The sequences that a removal has covered, without those that the limits had evicted before.
