@@ -204,7 +204,9 @@ async def test_an_erasure_takes_the_attempts_and_dead_letters_of_its_events_and_
 
     async def has_both():
         attempts = await recorded("ATTEMPTS_orders")
-        return "refused ann" in attempts and "refused bob" in attempts and await stored(node, "DEAD_orders") == 2
+        return (
+            "refused ann" in attempts and "refused bob" in attempts and await stored(node, "DEAD_orders") == 2
+        )
 
     await until(has_both)
 
