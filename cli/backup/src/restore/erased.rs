@@ -135,7 +135,7 @@ impl Saved {
     }
 
     /// The chunks of an object store that no description names. An erasure names only the chunks of an object's last version,
-    /// and the backup may have those of an earlier one, or of an upload that was under way.
+    /// and the backup may have those of an earlier one, or of an upload that was in flight.
     async fn orphaned_chunks(&self, repository: &Repository) -> Result<Runs, Error> {
         let (mut chunks, mut named) = (HashMap::<Vec<u8>, Vec<u64>>::new(), HashSet::new());
         for piece in &self.pieces {
