@@ -1,4 +1,4 @@
-# Values for the NATS Helm chart: three servers with JetStream, each with a volume. See deploy/docs/kubernetes.md.
+# Values for the NATS Helm chart: three servers with JetStream, each with a volume. See deploy/docs/operate/kubernetes.md.
 #
 #   kubectl create secret generic nats-cluster --from-literal=password="$(openssl rand -hex 16)"
 #   helm install nats nats/nats --version 2.14.2 -f deploy/container/helm-values.yaml

@@ -27,7 +27,7 @@ tests:
           - exp_labels: {job: levee, instance: n1, severity: critical}
             exp_annotations:
               summary: Server n1 does not respond to scrapes.
-              runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeserverdown
+              runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveeserverdown
 
   - name: a disconnected peer is a partition only if it runs
     interval: 1m

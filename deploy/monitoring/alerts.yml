@@ -21,7 +21,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Server {{ $labels.instance }} does not respond to scrapes."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeserverdown
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveeserverdown
 
       - alert: LeveePeerRefused
         expr: max by (job, instance) (levee_problem{kind="peer_refused"})
@@ -29,7 +29,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Server {{ $labels.instance }} and another server refuse each other, and may be separate clusters."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveepeerrefused
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveepeerrefused
 
       - alert: LeveeClusterBlockMissing
         expr: max by (job, instance) (levee_problem{kind="cluster_block_missing"})
@@ -37,7 +37,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Server {{ $labels.instance }} belongs to a cluster, but its configuration has no cluster block."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeclusterblockmissing
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveeclusterblockmissing
 
       - alert: LeveeAccountMissing
         expr: max by (job, account) (levee_problem{kind="account_missing"})
@@ -45,7 +45,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Account {{ $labels.account }} has streams, but a server lacks the account or gives it no JetStream."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeaccountmissing
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveeaccountmissing
 
       - alert: LeveeServersPartitioned
         expr: |
@@ -56,7 +56,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Server {{ $labels.instance }} is not connected to {{ $labels.server }}, although both run."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeserverspartitioned
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveeserverspartitioned
 
       - alert: LeveeLinkSaturated
         expr: max by (job, instance, server) (levee_problem{kind="link_saturated"})
@@ -64,7 +64,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Round trips between {{ $labels.instance }} and {{ $labels.server }} take half a second or longer."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveelinksaturated
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveelinksaturated
 
       - alert: LeveeServerUnhealthy
         expr: max without (kind, severity, server, account, stream) (levee_problem{kind="server_unhealthy"})
@@ -72,7 +72,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Server {{ $labels.instance }} fails its health check."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeserverunhealthy
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveeserverunhealthy
 
       - alert: LeveeNoMetaLeader
         expr: max by (job) (levee_problem{kind="no_meta_leader"}) unless on (job) levee_meta_has_leader == 1
@@ -80,7 +80,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Cluster {{ $labels.job }} has no meta leader, so streams cannot be created, changed or deleted."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveenometaleader
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveenometaleader
 
       - alert: LeveeStreamsUnavailable
         expr: |
@@ -92,7 +92,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "At least {{ $value }} streams of cluster {{ $labels.job }} are unavailable."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveestreamsunavailable
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveestreamsunavailable
 
       - alert: LeveeQuorumAtRisk
         expr: count by (job) (max by (job, account, stream) (levee_problem{kind="quorum_at_risk"}))
@@ -100,7 +100,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "At least {{ $value }} Raft groups of cluster {{ $labels.job }} lose their quorum if one more server fails."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveequorumatrisk
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveequorumatrisk
 
       - alert: LeveeStreamsDegraded
         expr: count by (job) (max by (job, account, stream) (levee_problem{kind="stream_degraded"}))
@@ -108,7 +108,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "At least {{ $value }} streams of cluster {{ $labels.job }} have a replica that is missing or behind."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveestreamsdegraded
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveestreamsdegraded
 
       - alert: LeveePartitionMissing
         expr: max by (job, account, stream) (levee_problem{kind="partition_missing"})
@@ -116,7 +116,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Stream {{ $labels.stream }} lacks a partition for some of its keys."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveepartitionmissing
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveepartitionmissing
 
       - alert: LeveePartitionsDiffer
         expr: max by (job, account, stream) (levee_problem{kind="partitions_differ"})
@@ -124,7 +124,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The partitions of stream {{ $labels.stream }} have different configurations."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveepartitionsdiffer
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveepartitionsdiffer
 
       - alert: LeveeReplicaLagging
         expr: |
@@ -133,7 +133,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Server {{ $labels.server }} is {{ $value }} log entries behind a stream leader."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveereplicalagging
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveereplicalagging
 
       - alert: LeveeFrequentElections
         expr: |
@@ -143,7 +143,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The average Raft group of cluster {{ $labels.job }} had {{ $value | humanize }} elections in 15 minutes."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveefrequentelections
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveefrequentelections
 
       - alert: LeveeSlowCommits
         expr: histogram_quantile(0.99, rate(levee_raft_commit_seconds_bucket[5m])) > 0.5
@@ -151,7 +151,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "One commit in 100 on {{ $labels.instance }} takes {{ $value | humanizeDuration }} or longer."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeslowcommits
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveeslowcommits
 
       - alert: LeveeClockWrong
         expr: max by (job, instance) (levee_problem{kind="clock_wrong"})
@@ -159,7 +159,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The clock of {{ $labels.instance }} differs from those of other servers by more than a minute."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeclockwrong
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveeclockwrong
 
       - alert: LeveeStreamTimeAhead
         expr: count by (job) (max by (job, account, stream) (levee_problem{kind="stream_time_ahead"}))
@@ -167,7 +167,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The time of at least {{ $value }} streams of cluster {{ $labels.job }} is ahead of the clocks."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveestreamtimeahead
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveestreamtimeahead
 
       - alert: LeveeCertificateExpiring
         expr: |
@@ -177,7 +177,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The certificate {{ $labels.file }} on {{ $labels.instance }} has {{ $value | humanizeDuration }} left."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveecertificateexpiring
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveecertificateexpiring
 
       - alert: LeveeCertificateExpired
         expr: max without (kind, severity, server) (levee_problem{kind="certificate_expired"})
@@ -185,7 +185,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The certificate {{ $labels.file }} on {{ $labels.instance }} has expired."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveecertificateexpired
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveecertificateexpired
 
       - alert: LeveeUpgradeUnfinished
         expr: |
@@ -195,7 +195,7 @@ groups:
         labels: {severity: info}
         annotations:
           summary: "Cluster {{ $labels.job }} runs several versions, or its upgrade is not finalized."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeupgradeunfinished
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveeupgradeunfinished
 
   - name: levee-storage
     rules:
@@ -205,7 +205,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Server {{ $labels.instance }} refuses publishes because its disk is full."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveediskfull
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveediskfull
 
       - alert: LeveeDiskFilling
         expr: |
@@ -218,7 +218,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The disk of {{ $labels.instance }} is filling up, and has {{ $value | humanizePercentage }} free."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveediskfilling
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveediskfilling
 
       - alert: LeveeMemoryLow
         expr: max by (job, instance) (levee_problem{kind="memory_low"})
@@ -226,7 +226,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The streams of {{ $labels.instance }} take over half of its memory."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveememorylow
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveememorylow
 
       - alert: LeveeSubjectsRefused
         expr: max by (job, instance) (levee_problem{kind="subjects_refused"})
@@ -234,7 +234,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} is low on memory, and refuses new subjects."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveesubjectsrefused
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveesubjectsrefused
 
       - alert: LeveeStorageLimitNear
         expr: max without (kind, severity, server) (levee_problem{kind=~"storage_limit_near|storage_limit_reached"})
@@ -242,7 +242,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The streams on {{ $labels.instance }} use more than 90% of max_file or max_mem."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveestoragelimitnear
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveestoragelimitnear
 
       - alert: LeveeStorageLimitReached
         expr: max without (kind, severity, server) (levee_problem{kind="storage_limit_reached"})
@@ -250,7 +250,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Server {{ $labels.instance }} refuses publishes because its streams have reached max_file or max_mem."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveestoragelimitreached
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveestoragelimitreached
 
       - alert: LeveeAccountLimitReached
         expr: max by (job, account) (levee_problem{kind="account_limit_reached"})
@@ -258,7 +258,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Account {{ $labels.account }} has reached its storage limit, and its streams refuse publishes."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeaccountlimitreached
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveeaccountlimitreached
 
       - alert: LeveeDiskSlow
         expr: max by (job, server) (levee_problem{kind=~"disk_slow|disk_outlier"})
@@ -266,7 +266,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Writes to the disk of {{ $labels.server }} take half a second or longer."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveediskslow
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveediskslow
 
       - alert: LeveeSlowFsync
         expr: histogram_quantile(0.99, rate(levee_storage_fsync_seconds_bucket[5m])) > 0.1
@@ -274,14 +274,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "One fsync in 100 on {{ $labels.instance }} takes {{ $value | humanizeDuration }} or longer."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeslowfsync
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveeslowfsync
 
       - alert: LeveeCorruptionFound
         expr: increase(levee_corruption_found_total[1h]) > 0
         labels: {severity: warning}
         annotations:
           summary: "Server {{ $labels.instance }} has found corrupt data on its disk."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveecorruptionfound
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveecorruptionfound
 
       - alert: LeveeCorruptionUnresolved
         expr: max without (kind, severity, server, account, stream) (levee_problem{kind="corruption"})
@@ -289,7 +289,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Server {{ $labels.instance }} has corrupt replicas that it cannot repair by itself."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveecorruptionunresolved
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveecorruptionunresolved
 
       - alert: LeveeTierUnreachable
         expr: max without (kind, severity, server, account, stream) (levee_problem{kind="tier_unreachable"})
@@ -297,7 +297,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Server {{ $labels.instance }} cannot use the object store."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveetierunreachable
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveetierunreachable
 
       - alert: LeveeTierUploadsLagging
         expr: max without (kind, severity, server, account, stream) (levee_problem{kind="tier_uploads_lagging"})
@@ -305,7 +305,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Uploads of server {{ $labels.instance }} to the object store fail, or are far behind."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveetieruploadslagging
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveetieruploadslagging
 
       - alert: LeveeTierReadsFailing
         expr: increase(levee_tier_request_errors_total{operation="get", kind="unavailable"}[2m]) > 0
@@ -313,14 +313,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Server {{ $labels.instance }} cannot read from the object store."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveetierreadsfailing
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveetierreadsfailing
 
       - alert: LeveeTierObjectDamaged
         expr: max without (kind, severity) (levee_problem{kind="tier_object_damaged"})
         labels: {severity: critical}
         annotations:
           summary: "Server {{ $labels.instance }} has found a missing or corrupt object in the object store."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveetierobjectdamaged
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveetierobjectdamaged
 
       - alert: LeveeTierDeletionsSuspended
         expr: max without (kind, severity, server) (levee_problem{kind="tier_deletions_suspended"})
@@ -328,7 +328,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The cluster of server {{ $labels.instance }} is not the only owner of its tiered objects."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveetierdeletionssuspended
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveetierdeletionssuspended
 
       - alert: LeveeTierNotOwned
         expr: max without (kind, severity, server) (levee_problem{kind="tier_not_owned"})
@@ -336,7 +336,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Another cluster has adopted the tiered objects of server {{ $labels.instance }}, or it has the wrong object store."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveetiernotowned
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveetiernotowned
 
       - alert: LeveeTierSettingsDiffer
         expr: max without (kind, severity, server) (levee_problem{kind="tier_settings_differ"})
@@ -344,7 +344,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Other servers do not use the object store of server {{ $labels.instance }}."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveetiersettingsdiffer
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveetiersettingsdiffer
 
       - alert: LeveeBackupTooOld
         expr: min by (job) (levee_backup_age_seconds) and on (job) levee_problem{kind="backup_too_old"}
@@ -352,14 +352,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The last complete backup is {{ $value | humanizeDuration }} old."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveebackuptooold
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveebackuptooold
 
       - alert: LeveeBackupDamaged
         expr: max by (job) (levee_problem{kind="backup_damaged"})
         labels: {severity: warning}
         annotations:
           summary: "The last backup of cluster {{ $labels.job }} that was verified is damaged."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveebackupdamaged
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveebackupdamaged
 
       - alert: LeveeRestoreUnfinished
         expr: count by (job) (max by (job, account, stream) (levee_problem{kind="restore_unfinished"}))
@@ -367,7 +367,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "At least {{ $value }} streams of cluster {{ $labels.job }} are not completely restored."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveerestoreunfinished
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveerestoreunfinished
 
   - name: levee-clients
     rules:
@@ -377,7 +377,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Server {{ $labels.instance }} refuses connections at a limit."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeconnectionsrefused
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveeconnectionsrefused
 
       - alert: LeveeConsumerLagging
         expr: |
@@ -386,7 +386,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Consumer {{ $labels.consumer }} of stream {{ $labels.stream }} is {{ $value | humanizeDuration }} behind."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeconsumerlagging
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveeconsumerlagging
 
       - alert: LeveePublishesRefused
         expr: max by (job, account, stream) (levee_problem{kind="publishes_refused"})
@@ -394,7 +394,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Stream {{ $labels.stream }} refuses publishes."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveepublishesrefused
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveepublishesrefused
 
       - alert: LeveeUnreadMessagesRemoved
         expr: max by (job, account, stream) (levee_problem{kind="unread_messages_removed"})
@@ -402,7 +402,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The limits of stream {{ $labels.stream }} have removed unread messages."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeunreadmessagesremoved
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveeunreadmessagesremoved
 
       - alert: LeveeMessagesPossiblyLost
         expr: max by (job, account, stream) (levee_problem{kind="messages_possibly_lost"})
@@ -410,7 +410,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Stream {{ $labels.stream }} may have lost acknowledged messages that were not synced."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveemessagespossiblylost
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveemessagespossiblylost
 
       - alert: LeveeConsumerDeadLettering
         expr: max by (job, account, stream) (levee_problem{kind="consumer_dead_lettering"})
@@ -418,7 +418,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Messages of stream {{ $labels.stream }} have become dead letters."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeconsumerdeadlettering
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveeconsumerdeadlettering
 
       - alert: LeveeDeadLettersWaiting
         expr: max by (job, account, stream) (levee_problem{kind="dead_letters_waiting"})
@@ -426,7 +426,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A consumer of stream {{ $labels.stream }} cannot store its dead letters."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveedeadletterswaiting
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveedeadletterswaiting
 
       - alert: LeveeCopiesWaiting
         expr: max by (job, account, stream) (levee_problem{kind="copies_waiting"})
@@ -434,7 +434,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The republished copies of stream {{ $labels.stream }} are not being stored."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveecopieswaiting
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveecopieswaiting
 
       - alert: LeveeTransactionBlocking
         expr: max by (job, account, stream) (levee_problem{kind="transaction_blocking"})
@@ -442,21 +442,21 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "An open Kafka transaction holds back the readers of stream {{ $labels.stream }}."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveetransactionblocking
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveetransactionblocking
 
       - alert: LeveeCopiesDropped
         expr: increase(levee_copies_dropped_total[10m]) > 0
         labels: {severity: critical}
         annotations:
           summary: "Server {{ $labels.instance }} has dropped messages that a stream should have captured."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveecopiesdropped
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveecopiesdropped
 
       - alert: LeveeSlowConsumers
         expr: increase(levee_slow_consumers_total[10m]) > 0
         labels: {severity: warning}
         annotations:
           summary: "Server {{ $labels.instance }} has disconnected clients that read too slowly."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeslowconsumers
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveeslowconsumers
 
       - alert: LeveeMetricsOmitted
         expr: levee_metrics_omitted > 0
@@ -464,7 +464,7 @@ groups:
         labels: {severity: info}
         annotations:
           summary: "Server {{ $labels.instance }} exports no series for {{ $value }} of its {{ $labels.kind }}s."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveemetricsomitted
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveemetricsomitted
 
   - name: levee-sites-and-gateway
     rules:
@@ -474,7 +474,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Cluster {{ $labels.job }} does not reach site {{ $labels.site }}."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveelinkdown
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveelinkdown
 
       - alert: LeveeMirrorBroken
         expr: max by (job, account, stream, site, remote_stream) (levee_problem{kind="mirror_broken"})
@@ -482,7 +482,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Stream {{ $labels.stream }} cannot copy from {{ $labels.remote_stream }}."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveemirrorbroken
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveemirrorbroken
 
       - alert: LeveeReplicationLagging
         expr: |
@@ -493,7 +493,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Replication between stream {{ $labels.stream }} and {{ $labels.remote_stream }} of site {{ $labels.site }} is behind, or not connected."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveereplicationlagging
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveereplicationlagging
 
       - alert: LeveeStreamUnprotected
         expr: count by (job, site) (max by (job, account, stream, site) (levee_problem{kind="stream_unprotected"}))
@@ -501,7 +501,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "At least {{ $value }} streams of cluster {{ $labels.job }} lack their standby in site {{ $labels.site }}."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveestreamunprotected
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveestreamunprotected
 
       - alert: LeveeStreamFenced
         expr: count by (job, site) (max by (job, account, stream, site) (levee_problem{kind="stream_fenced"}))
@@ -509,7 +509,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "At least {{ $value }} streams of cluster {{ $labels.job }} refuse writes, because site {{ $labels.site }} has taken over."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveestreamfenced
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveestreamfenced
 
       - alert: LeveeClientsMisdirected
         expr: max by (job, account, stream) (levee_problem{kind="clients_misdirected"})
@@ -517,7 +517,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Clients of account {{ $labels.account }} use cluster {{ $labels.job }}, which does not take their writes."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeclientsmisdirected
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveeclientsmisdirected
 
       - alert: LeveeTwoOrigins
         expr: max by (job, account, stream, site) (levee_problem{kind="two_origins"})
@@ -525,7 +525,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Stream {{ $labels.stream }} accepts writes both in cluster {{ $labels.job }} and in site {{ $labels.site }}."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveetwoorigins
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveetwoorigins
 
       - alert: LeveeTriggerSuspended
         expr: max by (job, account, bus, trigger) (levee_problem{kind="trigger_suspended"})
@@ -533,7 +533,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Trigger {{ $labels.trigger }} of bus {{ $labels.bus }} is suspended: its author has no access, or it exceeds a limit."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveetriggersuspended
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveetriggersuspended
 
       - alert: LeveeHookSuspended
         expr: max by (job, account, hook) (levee_problem{kind="hook_suspended"})
@@ -541,7 +541,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Hook {{ $labels.hook }} refuses events, because its author has no access."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveehooksuspended
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveehooksuspended
 
       - alert: LeveeTriggersNotRunning
         expr: max by (job, account, bus) (levee_problem{kind="triggers_not_running"})
@@ -549,7 +549,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "No server runs the triggers and schedules of bus {{ $labels.bus }}."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveetriggersnotrunning
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveetriggersnotrunning
 
       - alert: LeveeTriggerFailing
         expr: max by (job, account, bus, trigger) (levee_problem{kind="trigger_failing"})
@@ -557,7 +557,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Trigger {{ $labels.trigger }} of bus {{ $labels.bus }} delivers no events."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveetriggerfailing
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveetriggerfailing
 
       - alert: LeveeTriggerDeadLettering
         expr: |
@@ -565,7 +565,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Trigger {{ $labels.trigger }} of bus {{ $labels.bus }} sends events to its dead-letter sink."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveetriggerdeadlettering
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveetriggerdeadlettering
 
   - name: levee-mqtt-leaves-and-connectors
     rules:
@@ -575,7 +575,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Kafka clients cannot use their groups, or cannot reach a server."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveekafkafailing
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveekafkafailing
 
       # The group lacks more records than its topic has got in the last 15 minutes.
       - alert: LeveeKafkaGroupLagging
@@ -590,7 +590,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Kafka group {{ $labels.group }} is more than 15 minutes behind in topic {{ $labels.topic }}."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveekafkagrouplagging
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveekafkagrouplagging
 
       - alert: LeveeMqttFailing
         expr: max by (job, account) (levee_problem{kind="mqtt_failing"})
@@ -598,21 +598,21 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "MQTT clients of account {{ $labels.account }} are refused or disconnected, because its streams fail."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveemqttfailing
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveemqttfailing
 
       - alert: LeveeMqttMessagesRefused
         expr: max by (job, account) (levee_problem{kind="mqtt_messages_refused"})
         labels: {severity: warning}
         annotations:
           summary: "Messages of MQTT clients of account {{ $labels.account }} were refused and dropped."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveemqttmessagesrefused
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveemqttmessagesrefused
 
       - alert: LeveeMqttUnconfirmed
         expr: max by (job, account, bus) (levee_problem{kind="mqtt_unconfirmed"})
         labels: {severity: warning}
         annotations:
           summary: "Bus {{ $labels.bus }} gets MQTT messages that are acknowledged before it has them."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveemqttunconfirmed
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveemqttunconfirmed
 
       - alert: LeveeMqttClientsRejected
         expr: |
@@ -623,7 +623,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Cluster {{ $labels.job }} closes {{ $value | humanize }} MQTT connections a minute: {{ $labels.reason }}."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveemqttclientsrejected
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveemqttclientsrejected
 
       - alert: LeveeLeafLinkDown
         expr: max without (kind, severity, server) (levee_problem{kind="leaf_link_down"})
@@ -631,14 +631,14 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Server {{ $labels.instance }} has no leaf link to {{ $labels.hub }}."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeleaflinkdown
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveeleaflinkdown
 
       - alert: LeveeLeafLinksCutOff
         expr: increase(levee_leaf_slow_consumers_total[10m]) > 0
         labels: {severity: warning}
         annotations:
           summary: "Server {{ $labels.instance }} has closed leaf links that were too slow."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeleaflinkscutoff
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveeleaflinkscutoff
 
       - alert: LeveeConnectorDown
         expr: up{job=~"levee-connect(-.*)?"} == 0
@@ -646,7 +646,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The connector process {{ $labels.instance }} does not respond to scrapes."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeconnectordown
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveeconnectordown
 
       - alert: LeveeConnectorFailing
         expr: |
@@ -656,7 +656,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Connector {{ $labels.connector }} is failing, or no instance runs it."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeconnectorfailing
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveeconnectorfailing
 
       - alert: LeveeConnectorStoppedAtGap
         expr: max by (job, connector) (levee_connect_gap) == 1
@@ -664,14 +664,14 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Connector {{ $labels.connector }} has stopped, because its source has lost or replaced data."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeconnectorstoppedatgap
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveeconnectorstoppedatgap
 
       - alert: LeveeConnectorDeadLettering
         expr: sum by (job, connector) (increase(levee_connect_dead_letters_total[15m])) > 0
         labels: {severity: warning}
         annotations:
           summary: "Connector {{ $labels.connector }} stores records as dead letters."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeconnectordeadlettering
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveeconnectordeadlettering
 
   - name: levee-super-clusters
     rules:
@@ -681,14 +681,14 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Server {{ $labels.instance }} reports that messages between clusters are lost."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeclustergatewaydown
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveeclustergatewaydown
 
       - alert: LeveeSettingIneffective
         expr: max without (kind, severity) (levee_problem{kind="setting_ineffective"})
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has a key or a permission that can never match."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveesettingineffective
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveesettingineffective
 
       - alert: LeveeReloadFailed
         expr: max without (instance, kind, severity) (levee_problem{kind="reload_failed"})
@@ -696,7 +696,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.server }} could not reload, and keeps its old settings."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveereloadfailed
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveereloadfailed
 
       - alert: LeveeRestartWillFail
         expr: max without (instance, kind, severity) (levee_problem{kind="restart_will_fail"})
@@ -704,7 +704,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.server }} would fail after a restart with its current files."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveerestartwillfail
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveerestartwillfail
 
       - alert: LeveeCertificateUnusable
         expr: max without (instance, kind, severity) (levee_problem{kind="certificate_unusable"})
@@ -712,7 +712,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A certificate of {{ $labels.server }} will be refused at the next connection."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveecertificateunusable
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveecertificateunusable
 
       - alert: LeveeSettingsDiffer
         expr: max without (instance, kind, severity) (levee_problem{kind="settings_differ"})
@@ -720,11 +720,11 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.server }} differs from other servers in settings that they must share."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveesettingsdiffer
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveesettingsdiffer
 
       - alert: LeveeBucketShadowed
         expr: max without (kind, severity) (levee_problem{kind="bucket_shadowed"})
         labels: {severity: warning}
         annotations:
           summary: "Cluster {{ $labels.remote_cluster }} has a bucket of the name {{ $labels.stream }} too."
-          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveebucketshadowed
+          runbook_url: file:///usr/share/doc/levee/reference/runbooks.md#leveebucketshadowed

@@ -1,4 +1,4 @@
-//! Follows `bare-metal.md` and the tasks of the first month. The commands and their output are read from the manual.
+//! Follows `start/bare-metal.md` and the tasks of the first month. The commands and their output are read from the manual.
 
 mod backup;
 mod coverage;
@@ -13,9 +13,9 @@ use self::operator::Operator;
 use crate::machines::SERVERS;
 use crate::manual;
 
-const GUIDE: &str = "bare-metal.md";
-const FIRST_DAY: [&str; 2] = [GUIDE, "clients.md"];
-const FIRST_MONTH: [&str; 2] = ["security.md", "cluster.md"];
+const GUIDE: &str = "start/bare-metal.md";
+const FIRST_DAY: [&str; 2] = [GUIDE, "build/clients.md"];
+const FIRST_MONTH: [&str; 2] = ["operate/security.md", "operate/cluster.md"];
 const SETUP: [&str; 4] =
     ["1. Install", "2. Write the configuration", "3. Copy it, and start", "4. Publish, and open the console"];
 /// What a reader changes in the manual's examples once there is a fourth server.
@@ -42,9 +42,9 @@ async fn the_printed_lines_set_up_three_machines() -> Result<()> {
     );
     ensure!(operator.run(&login).await?.contains("token"));
     operator.follow(GUIDE, "Run the commands of other pages", &[]).await?;
-    operator.follow("clients.md", "Connect a program with TLS and a password", &[]).await?;
+    operator.follow("build/clients.md", "Connect a program with TLS and a password", &[]).await?;
     operator.follow(GUIDE, "Change a setting", &[]).await?;
-    operator.follow("security.md", "Give a new application its own account", &[]).await?;
+    operator.follow("operate/security.md", "Give a new application its own account", &[]).await?;
     operator.follow(GUIDE, "Move or share the directory", &[]).await?;
     operator.check_stopped_server().await?;
     operator.has_followed(&FIRST_DAY)
@@ -59,12 +59,12 @@ async fn the_first_month_needs_only_the_commands_of_the_manual() -> Result<()> {
     };
     operator.set_up().await?;
 
-    operator.follow("security.md", "Give a new application its own account", &[]).await?;
-    operator.follow("security.md", "Add a user", &[]).await?;
+    operator.follow("operate/security.md", "Give a new application its own account", &[]).await?;
+    operator.follow("operate/security.md", "Add a user", &[]).await?;
     let old = [("app", operator.password("app").await?), ("reports", operator.password("reports").await?)];
-    operator.follow("security.md", "Change a password", &[]).await?;
-    operator.follow("security.md", "Remove a user", &[]).await?;
-    operator.follow("cluster.md", "Adding a server", &[]).await?;
+    operator.follow("operate/security.md", "Change a password", &[]).await?;
+    operator.follow("operate/security.md", "Remove a user", &[]).await?;
+    operator.follow("operate/cluster.md", "Adding a server", &[]).await?;
     for server in SERVERS {
         let ask = format!("nats --context prod/app.json --server tls://{server}:4222 stream ls --names");
         assert_eq!(operator.run(&ask).await?.trim(), "ORDERS");
@@ -75,14 +75,14 @@ async fn the_first_month_needs_only_the_commands_of_the_manual() -> Result<()> {
     }
 
     let before = operator.certificates().await?;
-    operator.follow("security.md", "Renew the certificates", &WITH_N4).await?;
+    operator.follow("operate/security.md", "Renew the certificates", &WITH_N4).await?;
     ensure!(
         operator.certificates().await?.iter().all(|new| !before.contains(new)),
         "an old certificate is in use"
     );
-    operator.follow("cluster.md", "Stopping and restarting", &WITH_N4).await?;
+    operator.follow("operate/cluster.md", "Stopping and restarting", &WITH_N4).await?;
     operator.lose_disk(SERVERS[2]).await?;
-    operator.follow("cluster.md", "A server that lost its directory", &[]).await?;
+    operator.follow("operate/cluster.md", "A server that lost its directory", &[]).await?;
 
     let own_backup =
         [&WITH_N4[..], &[backup::PLACE, ("400 messages", "1 message"), (" 400 ", " 1 ")]].concat();
@@ -92,8 +92,8 @@ async fn the_first_month_needs_only_the_commands_of_the_manual() -> Result<()> {
     operator.follow(backup::PAGE, "Restore a cluster", &own_backup).await?;
     ensure!(operator.run("nats --context prod/app.json stream get ORDERS 1").await?.contains("order 1"));
 
-    operator.follow("cluster.md", "A server that will not return", &[]).await?;
-    operator.follow("security.md", "Remove an account", &[]).await?;
+    operator.follow("operate/cluster.md", "A server that will not return", &[]).await?;
+    operator.follow("operate/security.md", "Remove an account", &[]).await?;
     operator.perform(&manual::task(GUIDE, SETUP[2], &[])?[2..]).await?;
     operator.has_followed(&FIRST_MONTH)
 }

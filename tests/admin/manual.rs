@@ -43,7 +43,7 @@ static HERE_DOCUMENT: LazyLock<Regex> =
 
 /// A command, and lines that it must print in this order. `...` stands for any text.
 pub(crate) struct Step {
-    /// Its page and line, as in `cli.md:12`.
+    /// Its page and line, as in `reference/cli.md:12`.
     pub(crate) place: String,
     heading: String,
     pub(crate) command: String,
@@ -52,6 +52,22 @@ pub(crate) struct Step {
 
 pub(crate) fn page(name: &str) -> Result<String> {
     Ok(std::fs::read_to_string(in_repository(&format!("deploy/docs/{name}")))?)
+}
+
+/// The names of the index and of the pages in the manual's folders, such as `build/streams.md`.
+pub(crate) fn pages() -> Result<Vec<String>> {
+    let root = in_repository("deploy/docs");
+    let (mut names, mut paths) = (Vec::new(), vec![root.clone()]);
+    while let Some(path) = paths.pop() {
+        if path.is_dir() {
+            for entry in std::fs::read_dir(path)? {
+                paths.push(entry?.path());
+            }
+        } else if path.extension().is_some_and(|extension| extension == "md") {
+            names.push(path.strip_prefix(&root)?.to_string_lossy().into_owned());
+        }
+    }
+    Ok(names)
 }
 
 /// All steps of a page.

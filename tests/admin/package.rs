@@ -38,6 +38,17 @@ async fn the_checksum_of_the_package_equals_that_of_rocksdb() -> Result<()> {
     Ok(())
 }
 
+async fn demand_that_links_resolve(dir: &std::path::Path, manual: &str) -> Result<()> {
+    let link = regex::Regex::new(r"\]\(([^():#]+)[#)]")?;
+    for page in shell(dir, &format!("find {manual} -name '*.md'")).await?.lines() {
+        let page = dir.join(page);
+        for found in link.captures_iter(&std::fs::read_to_string(&page)?) {
+            ensure!(page.with_file_name(&found[1]).exists(), "{}: no {}", page.display(), &found[1]);
+        }
+    }
+    Ok(())
+}
+
 #[tokio::test]
 async fn the_package_has_a_working_server_with_its_unit_and_its_documents() -> Result<()> {
     let dir = Dir::new("package")?;
@@ -67,9 +78,9 @@ async fn the_package_has_a_working_server_with_its_unit_and_its_documents() -> R
         ("zcat root/usr/share/man/man1/levee-recover.1.gz", "Start every server that still works"),
         ("zcat root/usr/share/man/man1/levee-serve.1.gz", r"\-\-store_dir"),
         ("ls root/usr/share/levee/monitoring/*", "overview.json"),
-        ("ls root/usr/share/doc/levee", "runbooks.md"),
-        ("cat root/usr/share/doc/levee/README.md", "(runbooks.md)"),
-        ("cat root/usr/share/doc/levee/CHANGELOG.md", "](upgrade.md"),
+        ("ls root/usr/share/doc/levee/reference", "runbooks.md"),
+        ("cat root/usr/share/doc/levee/README.md", "(reference/runbooks.md)"),
+        ("cat root/usr/share/doc/levee/CHANGELOG.md", "](operate/upgrade.md"),
         ("grep ^librocksdb-sys root/usr/share/doc/levee/copyright", "rocksdb/LICENSE.leveldb"),
         ("grep '^jaq-core ' root/usr/share/doc/levee/copyright", "(MIT)"),
         ("sha256sum --check SHA256SUMS | grep -c OK", "2"),
@@ -78,6 +89,10 @@ async fn the_package_has_a_working_server_with_its_unit_and_its_documents() -> R
     for (script, text) in expected {
         let printed = shell(dir, script).await?;
         ensure!(printed.contains(text), "{script} printed {printed}");
+    }
+    shell(dir, "mkdir tarball && tar --extract --file levee-*.tar.gz --directory tarball").await?;
+    for manual in ["root/usr/share/doc/levee", "tarball/*/share/doc/levee"] {
+        demand_that_links_resolve(dir, manual).await?;
     }
     for (words, completion) in
         [(["levee", "supp"].as_slice(), "support"), (&["levee", "serve", "--store"], "--store_dir")]

@@ -9,8 +9,8 @@ use levee_tests::wait::PATIENCE;
 use levee_tests::{skip, tools};
 use serde_json::json;
 
-const COMPATIBILITY: &str = include_str!("../../deploy/docs/compatibility.md");
-const CONFIGURATION: &str = include_str!("../../deploy/docs/configuration.md");
+const COMPATIBILITY: &str = include_str!("../../deploy/docs/reference/compatibility.md");
+const CONFIGURATION: &str = include_str!("../../deploy/docs/reference/configuration.md");
 
 /// Blocks, in which `%` stands for the keys, with keys that are accepted without effect.
 const WITHOUT_EFFECT: &[(&str, &str)] = &[

@@ -1,4 +1,4 @@
-"""The programs of deploy/docs/clients.md, each against three servers of its own.
+"""The programs of deploy/docs/build/clients.md, each against three servers of its own.
 
 Proxies stand between a program and its servers, so that each fault happens at a fixed point of the program's work.
 """

@@ -1,4 +1,4 @@
-"""The programs of deploy/docs/clients.md through restarts of themselves, and a rolling restart of their servers."""
+"""The programs of deploy/docs/build/clients.md through restarts of themselves, and a rolling restart of their servers."""
 
 import asyncio
 import collections

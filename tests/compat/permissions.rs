@@ -16,7 +16,7 @@
 //! At the end of a script each connection sends one more PING, and the next script begins when all of them
 //! are closed. A connection with a `+` in its name is verbose. The frames received up to a line that begins
 //! with `~` differ on purpose, as do the final frames of a script whose name begins with it.
-//! `deploy/docs/compatibility.md` and `README.md` list those differences.
+//! `deploy/docs/reference/compatibility.md` and `README.md` list those differences.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -5,7 +5,7 @@
 //! A line is a subject (below `$JS.API.` unless it begins with `=`), headers in brackets if any, and the
 //! payload. With accounts, it begins with the requesting user, `@a`, whose password is its name. `{{x*5}}`
 //! stands for `xxxxx`. A line that begins with `~` is sent to both and gets different responses on purpose;
-//! `deploy/docs/compatibility.md` and `README.md` list those differences.
+//! `deploy/docs/reference/compatibility.md` and `README.md` list those differences.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};

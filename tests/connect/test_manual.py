@@ -7,7 +7,7 @@ from pathlib import Path
 from support.harness import TIMEOUT, take
 from support.services import PASSWORD
 
-MANUAL = (Path(__file__).parents[2] / "deploy/docs/connectors.md").read_text()
+MANUAL = (Path(__file__).parents[2] / "deploy/docs/build/connectors.md").read_text()
 
 
 def blocks(language):

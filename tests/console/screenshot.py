@@ -9,7 +9,7 @@ from pathlib import Path
 
 from playwright.sync_api import expect, sync_playwright
 
-PICTURE = Path(__file__).resolve().parents[2] / "deploy/docs/console.png"
+PICTURE = Path(__file__).resolve().parents[2] / "deploy/docs/operate/console.png"
 
 parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("--url", default="http://127.0.0.1:8222/console")

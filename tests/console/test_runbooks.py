@@ -24,7 +24,7 @@ async def test_a_runbook_has_tables_lists_and_links(node, page):
     await runbook.get_by_role("link", name="reported as offline").click()
     await expect(page.get_by_role("heading", level=1)).to_have_text("LeveeServerDown")
     await expect(runbook.locator("ol code").first).to_have_text("levee status")
-    await expect(runbook).to_contain_text("(cluster.md)")
+    await expect(runbook).to_contain_text("(operate/cluster.md)")
 
 
 @pytest.mark.slow

@@ -13,7 +13,7 @@ from support.harness import TIMEOUT, event, free_port, freeze, take, until
 from support.mqtt_clients import PUBACK, V5, Paho, Raw, packet, text
 from test_triggers import TRIGGERS, finished, leader_of
 
-MANUAL = Path(__file__).parents[2] / "deploy/docs/events.md"
+MANUAL = Path(__file__).parents[2] / "deploy/docs/build/events.md"
 
 
 @pytest.fixture

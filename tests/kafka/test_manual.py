@@ -1,4 +1,4 @@
-"""The programs of deploy/docs/kafka.md, with only the address changed."""
+"""The programs of deploy/docs/build/kafka.md, with only the address changed."""
 
 import re
 import sys
@@ -9,7 +9,7 @@ from support.kafka_clients import Kafka, values
 from support.kafka_nodes import run
 from test_access import login
 
-MANUAL = (Path(__file__).parents[2] / "deploy/docs/kafka.md").read_text()
+MANUAL = (Path(__file__).parents[2] / "deploy/docs/build/kafka.md").read_text()
 
 
 def blocks(heading):

@@ -1,4 +1,4 @@
-"""The chart's release with the values of deploy/container, and the commands of deploy/docs/kubernetes.md."""
+"""The chart's release with the values of deploy/container, and the commands of deploy/docs/operate/kubernetes.md."""
 
 import asyncio
 import json

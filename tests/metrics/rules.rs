@@ -32,7 +32,7 @@ fn every_alert_has_a_unit_test_and_links_to_its_runbook() -> Result<()> {
 
     let tested = captures("monitoring/alerts.test.yml", r#"alertname="(\w+)""#)?;
     assert_eq!(BTreeSet::from_iter(&alerts), BTreeSet::from_iter(&tested));
-    assert_eq!(alerts, captures("docs/runbooks.md", r"(?m)^### (\w+)$")?);
+    assert_eq!(alerts, captures("docs/reference/runbooks.md", r"(?m)^### (\w+)$")?);
     let anchors: Vec<String> = alerts.iter().map(|alert| alert.to_lowercase()).collect();
     assert_eq!(anchors, captures("monitoring/alerts.yml", r"runbook_url: \S+/runbooks\.md#(\w+)")?);
     Ok(())

@@ -638,7 +638,7 @@ async fn publish_after(client: &Client, what: &str, kept: &mut BTreeSet<String>)
     Ok(())
 }
 
-/// For deploy/docs/durability.md: the same cut with nats-server.
+/// For deploy/docs/build/durability.md: the same cut with nats-server.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "measures another server; run it to renew the figures"]
 async fn what_nats_server_loses_in_the_same_cut() -> Result<()> {

@@ -1,4 +1,4 @@
-"""Servers of Levee or nats-server that are set up as in deploy/docs/bare-metal.md, and handled as systemd does."""
+"""Servers of Levee or nats-server that are set up as in deploy/docs/start/bare-metal.md, and handled as systemd does."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""The procedures of deploy/docs/sites.md. Each returns the command that has moved the clients."""
+"""The procedures of deploy/docs/operate/sites.md. Each returns the command that has moved the clients."""
 
 import asyncio
 import signal

@@ -1,4 +1,4 @@
-"""Two linked clusters that are set up as in deploy/docs/sites.md. To a run, they look like one cluster."""
+"""Two linked clusters that are set up as in deploy/docs/operate/sites.md. To a run, they look like one cluster."""
 
 import asyncio
 import json

@@ -15,7 +15,7 @@ const PURGE: &str = "$JS.API.ACCOUNT.PURGE.$G";
 
 /// The subjects in the manual's table, which a unit test compares with the server's.
 fn system_requests() -> impl Iterator<Item = &'static str> {
-    let manual = include_str!("../../deploy/docs/system-account.md");
+    let manual = include_str!("../../deploy/docs/reference/system-account.md");
     let rows = manual.lines().filter(|line| line.starts_with("| `$"));
     rows.filter_map(|row| row.split('|').nth(1)).flat_map(|cell| cell.split('`').skip(1).step_by(2))
 }

@@ -6,6 +6,7 @@ use std::fs;
 use crate::{demand_none, files, local_links, root};
 
 const DESIGN: &str = "broker/design/";
+const MANUAL: &str = "deploy/docs/";
 
 fn read(path: &str) -> String {
     fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
@@ -15,7 +16,10 @@ fn read(path: &str) -> String {
 fn the_clients_page_shows_the_python_program_as_it_is() {
     let block = format!("```python\n{}```\n", read("deploy/clients/python/orders.py"));
 
-    assert!(read("deploy/docs/clients.md").contains(&block), "copy orders.py into deploy/docs/clients.md");
+    assert!(
+        read("deploy/docs/build/clients.md").contains(&block),
+        "copy orders.py into deploy/docs/build/clients.md"
+    );
 }
 
 /// The number and the status of each of Levee's errors, from lines that begin with those two.
@@ -30,12 +34,12 @@ fn error_codes(text: &str) -> BTreeSet<(u16, u16)> {
 #[test]
 fn the_errors_page_has_exactly_the_error_codes_of_levee() {
     let defined = error_codes(&read("protocol/src/api/error.rs"));
-    let documented = error_codes(&read("deploy/docs/errors.md"));
+    let documented = error_codes(&read("deploy/docs/reference/errors.md"));
     assert!(defined.contains(&(60002, 503)), "the table of errors has another form");
 
     let findings = defined.symmetric_difference(&documented).map(|error @ (number, status)| {
         let action = if defined.contains(error) { "add" } else { "remove" };
-        format!("deploy/docs/errors.md: {action} the row of error {number} with status {status}")
+        format!("deploy/docs/reference/errors.md: {action} the row of error {number} with status {status}")
     });
     demand_none(&findings.collect::<Vec<_>>());
 }
@@ -44,7 +48,7 @@ fn the_errors_page_has_exactly_the_error_codes_of_levee() {
 fn the_index_lists_every_page() {
     let documents = files(".md");
 
-    for dir in ["deploy/docs/", DESIGN] {
+    for dir in [MANUAL, DESIGN] {
         let links = local_links(&read(&format!("{dir}README.md")));
         let pages = documents.iter().filter_map(|page| page.path.strip_prefix(dir));
         let unlisted =
@@ -69,6 +73,33 @@ fn comments_cite_design_pages_that_exist() {
         for page in cited_pages(&file.text) {
             if !root().join(DESIGN).join(page).exists() {
                 findings.push(format!("{}: {DESIGN}{page} does not exist", file.path));
+            }
+        }
+    }
+    demand_none(&findings);
+}
+
+/// The pages that a text names by their paths in the source or in the package, each with its anchor if it has one.
+fn named_pages(text: &str) -> Vec<&str> {
+    let ends_name = |c: char| !c.is_alphanumeric() && !matches!(c, '-' | '_' | '.' | '/' | '#');
+    let rests = [MANUAL, "/usr/share/doc/levee/"].into_iter().flat_map(|dir| text.split(dir).skip(1));
+    let names = rests.filter_map(|rest| rest.split(ends_name).next()).map(|name| name.trim_end_matches('.'));
+    names.filter(|name| name.contains(".md") && !name.starts_with("CHANGELOG")).collect()
+}
+
+/// Help texts, alerts, units and comments name pages where no test of links sees them.
+#[test]
+fn the_pages_that_other_files_name_exist() {
+    assert_eq!(named_pages(&format!("See {MANUAL}a/b.md#c, or {MANUAL}d.md.")), ["a/b.md#c", "d.md"]);
+
+    let kinds = [".rs", ".py", ".yml", ".yaml", ".conf", ".service", ".timer", "postinst"];
+    let mut findings = Vec::new();
+    for file in kinds.into_iter().flat_map(files) {
+        for name in named_pages(&file.text) {
+            let (page, anchor) = name.split_once('#').unwrap_or((name, ""));
+            let text = fs::read_to_string(root().join(MANUAL).join(page));
+            if !text.is_ok_and(|text| anchor.is_empty() || anchors(&text).contains(anchor)) {
+                findings.push(format!("{}: the manual has no {name}", file.path));
             }
         }
     }

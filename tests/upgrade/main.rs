@@ -1,4 +1,4 @@
-//! The rolling upgrade of `deploy/docs/upgrade.md`, from a real build of the latest release, under load.
+//! The rolling upgrade of `deploy/docs/operate/upgrade.md`, from a real build of the latest release, under load.
 //!
 //! `deploy/test --upgrade` builds the release and names its directory in `LEVEE_RELEASES`.
 

@@ -23,7 +23,7 @@ pub(super) fn configuration(cluster: &str, server: &Server, all: &[Server]) -> S
     let files = format!(r#"cert_file: "/etc/levee/{name}.pem", key_file: "/etc/levee/{name}.key""#);
     let bound = bracketed(to_bind(&server.hosts[0]));
     format!(
-        r#"# All keys: /usr/share/doc/levee/configuration.md
+        r#"# All keys: /usr/share/doc/levee/reference/configuration.md
 server_name: "{name}"
 listen: "{bound}:{CLIENT_PORT}"
 client_advertise: "{host}:{CLIENT_PORT}"

@@ -18,8 +18,8 @@ use crate::table::{self, NONE, count, printable};
 const UNHEALTHY_SHOWN_MAX: usize = 20;
 const PROBLEMS_PER_KIND_MAX: usize = 5;
 /// Where the package installs the runbooks, and the alerts link to. Without the package, they are in the source tree.
-const INSTALLED_RUNBOOKS: &str = "/usr/share/doc/levee/runbooks.md";
-const SOURCE_RUNBOOKS: &str = "deploy/docs/runbooks.md";
+const INSTALLED_RUNBOOKS: &str = "/usr/share/doc/levee/reference/runbooks.md";
+const SOURCE_RUNBOOKS: &str = "deploy/docs/reference/runbooks.md";
 
 /// The streams to list.
 #[derive(Clone, Copy)]

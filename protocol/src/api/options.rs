@@ -1,6 +1,6 @@
 //! The table of options: the `levee.` keys in the metadata of streams and consumers.
 //!
-//! Validation, `levee option`, the console's forms and `deploy/docs/options.md` come from it. The rule that an option turns on
+//! Validation, `levee option`, the console's forms and `deploy/docs/reference/options.md` come from it. The rule that an option turns on
 //! parses its value, and checks it against the rest of the configuration.
 
 use crate::api::backup::RESTORING_KEY;

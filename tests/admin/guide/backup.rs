@@ -1,4 +1,4 @@
-//! Follows `backup.md`, and causes the losses that its tasks repair.
+//! Follows `operate/backup.md`, and causes the losses that its tasks repair.
 
 use anyhow::Result;
 
@@ -6,7 +6,7 @@ use super::operator::Operator;
 use crate::machines::SERVERS;
 use crate::manual::{self, split_before};
 
-pub(super) const PAGE: &str = "backup.md";
+pub(super) const PAGE: &str = "operate/backup.md";
 pub(super) const PLACE: (&str, &str) = ("/mnt/backups/levee", "$HOME/backups");
 /// The time to which the manual goes back.
 const BEFORE_THE_PURGE: &str = "2027-01-04T15:29:43Z";
@@ -18,7 +18,7 @@ async fn backups_repair_a_lost_cluster_a_mistake_and_damage() -> Result<()> {
     const TEST: &str = "guide::backup::backups_repair_a_lost_cluster_a_mistake_and_damage";
     let Some(mut operator) = Operator::start(TEST).await? else { return Ok(()) };
     operator.set_up().await?;
-    operator.follow("security.md", "Give a new application its own account", &[]).await?;
+    operator.follow("operate/security.md", "Give a new application its own account", &[]).await?;
     publish(&operator, 399).await?;
     operator.follow(PAGE, "Archives of single streams", &[]).await?;
 

@@ -6,20 +6,19 @@ use anyhow::{Result, ensure};
 
 use super::{FIRST_DAY, FIRST_MONTH, backup, dev, monitoring};
 use crate::manual::{self, Step};
-use crate::package::in_repository;
 
 /// A page, the start of its commands that do not run, and the reason. An empty start stands for all.
 const UNRUN: &[(&str, &str, &str)] = &[
-    ("accounts.md", "", "it needs a server with the configuration that the page shows"),
-    ("clients.md", "levee site drill", "it needs two sites, and a client with the wrong setting"),
-    ("durability.md", "levee option set METRICS", "it names a stream that the page does not create"),
-    ("events.md", "", "its last command reads until Ctrl-C"),
-    ("kafka.md", "", "it needs Kafka's clients"),
-    ("kubernetes.md", "", "it needs Kubernetes and the Helm chart"),
-    ("mqtt.md", "", "it needs MQTT clients"),
-    ("recovery.md", "", "it needs a corrupt store or a lost quorum"),
-    ("sites.md", "", "it needs two sites"),
-    ("triggers.md", "", "it needs the bus and the sink that the page sets up without `$ `"),
+    ("operate/accounts.md", "", "it needs a server with the configuration that the page shows"),
+    ("build/clients.md", "levee site drill", "it needs two sites, and a client with the wrong setting"),
+    ("build/durability.md", "levee option set METRICS", "it names a stream that the page does not create"),
+    ("build/events.md", "", "its last command reads until Ctrl-C"),
+    ("build/kafka.md", "", "it needs Kafka's clients"),
+    ("operate/kubernetes.md", "", "it needs Kubernetes and the Helm chart"),
+    ("build/mqtt.md", "", "it needs MQTT clients"),
+    ("operate/recovery.md", "", "it needs a corrupt store or a lost quorum"),
+    ("operate/sites.md", "", "it needs two sites"),
+    ("build/triggers.md", "", "it needs the bus and the sink that the page sets up without `$ `"),
 ];
 
 pub(super) fn is_exempt(step: &Step) -> bool {
@@ -41,12 +40,8 @@ pub(super) fn demand_all(page: &str, performed: &BTreeSet<String>) -> Result<()>
 fn a_test_follows_each_page_that_has_commands() -> Result<()> {
     let followed = [&[backup::PAGE][..], &FIRST_DAY, &FIRST_MONTH, &monitoring::PAGES, dev::PAGES].concat();
 
-    for entry in std::fs::read_dir(in_repository("deploy/docs"))? {
-        let path = entry?.path();
-        let page = path.file_name().unwrap_or_default().to_string_lossy();
-        if path.extension().is_some_and(|extension| extension == "md") && !followed.contains(&&*page) {
-            demand_all(&page, &BTreeSet::new())?;
-        }
+    for page in manual::pages()?.iter().filter(|page| !followed.contains(&page.as_str())) {
+        demand_all(page, &BTreeSet::new())?;
     }
     Ok(())
 }

@@ -18,12 +18,12 @@ macro_rules! pages {
 }
 
 pages! {
-    the_examples_of_concepts_work: "concepts.md",
-    the_tasks_of_streams_work: "streams.md",
-    the_tasks_of_options_work: "options.md",
-    the_tasks_of_consumers_work: "consumers.md",
-    the_task_of_the_audit_log_works: "audit.md",
-    the_task_of_erase_works: "erase.md",
+    the_examples_of_concepts_work: "start/concepts.md",
+    the_tasks_of_streams_work: "build/streams.md",
+    the_tasks_of_options_work: "build/options.md",
+    the_tasks_of_consumers_work: "build/consumers.md",
+    the_task_of_the_audit_log_works: "operate/audit.md",
+    the_task_of_erase_works: "operate/erase.md",
 }
 
 async fn follow(test: &'static str, page: &str) -> Result<()> {

@@ -1,4 +1,4 @@
-//! Follows `monitoring.md` with a real Prometheus, and `cli.md`.
+//! Follows `operate/monitoring.md` with a real Prometheus, and `reference/cli.md`.
 
 use anyhow::Result;
 use levee_tests::{skip, tools};
@@ -8,8 +8,8 @@ use crate::machines::SERVERS;
 use crate::manual;
 use crate::package::in_repository;
 
-const MONITORING: &str = "monitoring.md";
-const CLI: &str = "cli.md";
+const MONITORING: &str = "operate/monitoring.md";
+const CLI: &str = "reference/cli.md";
 pub(super) const PAGES: [&str; 2] = [MONITORING, CLI];
 
 #[tokio::test]

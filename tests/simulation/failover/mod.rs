@@ -1,5 +1,5 @@
 //! An application whose streams have standbys in a second site, and an [operator] who moves it back and forth. The checks
-//! use only what its [clients] saw, and allow the losses that `deploy/docs/sites.md` lists.
+//! use only what its [clients] saw, and allow the losses that `deploy/docs/operate/sites.md` lists.
 //!
 //! | stream | promise |
 //! |---|---|

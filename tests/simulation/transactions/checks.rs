@@ -7,7 +7,7 @@
 //! | torn transaction | only some of its records are there |
 //! | repeated or skipped input | a processor's output is not exactly the committed input |
 //!
-//! An asynchronous promotion excuses the transactions of its time, as `deploy/docs/sites.md` says. Even those are whole or absent
+//! An asynchronous promotion excuses the transactions of its time, as `deploy/docs/operate/sites.md` says. Even those are whole or absent
 //! within each topic, and later input is processed exactly once.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -27,7 +27,7 @@ static ASSETS: [Asset; 6] = [
     Asset::new(
         "/console/runbooks.md",
         "text/plain; charset=utf-8",
-        include_bytes!("../../../../deploy/docs/runbooks.md"),
+        include_bytes!("../../../../deploy/docs/reference/runbooks.md"),
     ),
 ];
 

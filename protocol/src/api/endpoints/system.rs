@@ -59,7 +59,7 @@ mod tests {
     /// `tests/system` sends each request of the manual's table as a restricted user.
     #[test]
     fn the_manual_lists_the_same_requests_and_callers() {
-        let manual = include_str!("../../../../deploy/docs/system-account.md");
+        let manual = include_str!("../../../../deploy/docs/reference/system-account.md");
         let rows = manual.lines().filter(|line| line.starts_with("| `$"));
         let listed = rows.flat_map(|row| {
             let cells: Vec<_> = row.split('|').map(str::trim).collect();

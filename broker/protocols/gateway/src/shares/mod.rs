@@ -1,4 +1,4 @@
-//! What the gateway's accounts share, and how much of it there is. `deploy/docs/security.md` has the same table.
+//! What the gateway's accounts share, and how much of it there is. `deploy/docs/reference/security.md` has the same table.
 //!
 //! A task that holds part of one budget waits only for a budget that is declared after it, so waits form no cycle.
 

@@ -180,7 +180,9 @@ function Configs({ configs }: { configs: Config[] }) {
   return (
     <>
       <header>
-        <small>As Kafka clients see them. The manual’s kafka.md lists those that have an effect.</small>
+        <small>
+          As Kafka clients see them. The manual’s reference/kafka.md lists those that have an effect.
+        </small>
       </header>
       <Table label="Configs" columns={CONFIG_COLUMNS} rows={rows} rowKey={({ name }) => name} />
     </>

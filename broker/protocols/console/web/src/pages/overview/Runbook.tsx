@@ -33,6 +33,11 @@ function anchor(title: string): string {
   return `#${title.toLowerCase().replaceAll(" ", "-")}`;
 }
 
+/** The path of a link's target from the top of the manual. The runbooks are in its folder `reference`. */
+function inManual(target: string): string {
+  return target.startsWith("../") ? target.slice("../".length) : `reference/${target}`;
+}
+
 export function Runbook({ name }: { name: string }) {
   const query = useQuery([], load, { everyMs: POLL_MS });
   // The server has no other page of the manual, so a link to one only names it.
@@ -43,8 +48,8 @@ export function Runbook({ name }: { name: string }) {
     ) : (
       <>
         {text}{" "}
-        <span class="muted" title={`${target} in the manual`}>
-          ({target.split("#")[0]})
+        <span class="muted" title={`${inManual(target)} in the manual`}>
+          ({inManual(target).split("#")[0]})
         </span>
       </>
     );
