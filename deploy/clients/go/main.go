@@ -22,7 +22,8 @@ func main() {
 }
 
 func run(ctx context.Context) error {
-	nc, err := nats.Connect(cmp.Or(os.Getenv("NATS_URL"), nats.DefaultURL), nats.MaxReconnects(-1))
+	nc, err := nats.Connect(cmp.Or(os.Getenv("NATS_URL"), nats.DefaultURL),
+		nats.MaxReconnects(-1), nats.PingInterval(2*time.Second))
 	if err != nil {
 		return err
 	}

@@ -6,7 +6,7 @@ import { AckPolicy, JetStreamApiError, jetstream, jetstreamManager } from "@nats
 import { RequestError, TimeoutError, connect, nanos } from "@nats-io/transport-node";
 
 const servers = (env.NATS_URL ?? "nats://127.0.0.1:4222").split(",");
-const nc = await connect({ servers, maxReconnectAttempts: -1 });
+const nc = await connect({ servers, maxReconnectAttempts: -1, pingInterval: 2000 });
 const js = jetstream(nc);
 const manager = await jetstreamManager(nc);
 await manager.streams.add({ name: "ORDERS", subjects: ["orders.>"], num_replicas: 3 });

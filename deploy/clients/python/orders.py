@@ -16,7 +16,7 @@ TEMPORARY = (NoStreamResponseError, ServiceUnavailableError, nats.errors.Timeout
 
 async def main() -> None:
     servers = os.environ.get("NATS_URL", "nats://127.0.0.1:4222").split(",")
-    nc = await nats.connect(servers, max_reconnect_attempts=-1)
+    nc = await nats.connect(servers, max_reconnect_attempts=-1, ping_interval=2)
     js = nc.jetstream()
     await js.add_stream(name="ORDERS", subjects=["orders.>"], num_replicas=3)
     config = ConsumerConfig(durable_name="billing", ack_policy=AckPolicy.EXPLICIT, ack_wait=5)

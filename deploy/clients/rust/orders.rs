@@ -7,13 +7,14 @@ use async_nats::jetstream::consumer::{AckPolicy, PullConsumer, pull};
 use async_nats::jetstream::context::{PublishError, PublishErrorKind};
 use async_nats::jetstream::message::PublishMessage;
 use async_nats::jetstream::{self, Context, stream};
-use async_nats::{Client, Error};
+use async_nats::{Client, ConnectOptions, Error};
 use futures::{StreamExt, TryStreamExt};
 
 #[tokio::main]
 async fn main() -> Result<(), Error> {
     let servers = std::env::var("NATS_URL").unwrap_or_else(|_| "nats://127.0.0.1:4222".into());
-    let client = async_nats::connect(servers.split(',').collect::<Vec<_>>()).await?;
+    let options = ConnectOptions::new().ping_interval(Duration::from_secs(2));
+    let client = options.connect(servers.split(',').collect::<Vec<_>>()).await?;
     let js = jetstream::new(client.clone());
     let orders = stream::Config {
         name: "ORDERS".into(),
