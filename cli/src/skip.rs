@@ -17,7 +17,8 @@ use crate::progress::{confirm, show_plan};
 
 /// Remove the messages of a stream of which neither a replica nor the object store has a good copy.
 ///
-/// Consumers then go on. It shows the messages and asks first. Intact messages are never removed.
+/// Consumers then go on. It shows the messages and asks first. It removes whole blocks of messages, but none of which a
+/// good copy exists.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Skip {
     /// The stream.

@@ -84,7 +84,7 @@ impl Republish {
         } else if !yes {
             eprintln!("{}", describe(plans));
         }
-        let question = format!("Publish those that {from} lacks there, and remove them here?");
+        let question = format!("Move the messages that {from} lacks from this site to {from}?");
         Ok(*yes || (std::io::stdin().is_terminal() && progress::ask(&question)?))
     }
 }
