@@ -14,7 +14,8 @@ use crate::machines::SERVERS;
 use crate::manual;
 
 const GUIDE: &str = "start/bare-metal.md";
-const FIRST_DAY: [&str; 2] = [GUIDE, "build/clients.md"];
+const SETTINGS: &str = "operate/settings.md";
+const FIRST_DAY: [&str; 3] = [GUIDE, SETTINGS, "build/clients.md"];
 const FIRST_MONTH: [&str; 2] = ["operate/security.md", "operate/cluster.md"];
 const SETUP: [&str; 4] =
     ["1. Install", "2. Write the configuration", "3. Copy it, and start", "4. Publish, and open the console"];
@@ -43,9 +44,9 @@ async fn the_printed_lines_set_up_three_machines() -> Result<()> {
     ensure!(operator.run(&login).await?.contains("token"));
     operator.follow(GUIDE, "Run the commands of other pages", &[]).await?;
     operator.follow("build/clients.md", "Connect a program with TLS and a password", &[]).await?;
-    operator.follow(GUIDE, "Change a setting", &[]).await?;
+    operator.follow(SETTINGS, "Change a setting", &[]).await?;
     operator.follow("operate/security.md", "Give a new application its own account", &[]).await?;
-    operator.follow(GUIDE, "Move or share the directory", &[]).await?;
+    operator.follow(SETTINGS, "Move or share the directory", &[]).await?;
     operator.check_stopped_server().await?;
     operator.has_followed(&FIRST_DAY)
 }
@@ -64,7 +65,7 @@ async fn the_first_month_needs_only_the_commands_of_the_manual() -> Result<()> {
     let old = [("app", operator.password("app").await?), ("reports", operator.password("reports").await?)];
     operator.follow("operate/security.md", "Change a password", &[]).await?;
     operator.follow("operate/security.md", "Remove a user", &[]).await?;
-    operator.follow("operate/cluster.md", "Adding a server", &[]).await?;
+    operator.follow("operate/cluster.md", "Add a server", &[]).await?;
     for server in SERVERS {
         let ask = format!("nats --context prod/app.json --server tls://{server}:4222 stream ls --names");
         assert_eq!(operator.run(&ask).await?.trim(), "ORDERS");
@@ -80,9 +81,9 @@ async fn the_first_month_needs_only_the_commands_of_the_manual() -> Result<()> {
         operator.certificates().await?.iter().all(|new| !before.contains(new)),
         "an old certificate is in use"
     );
-    operator.follow("operate/cluster.md", "Stopping and restarting", &WITH_N4).await?;
+    operator.follow("operate/cluster.md", "Restart the cluster", &WITH_N4).await?;
     operator.lose_disk(SERVERS[2]).await?;
-    operator.follow("operate/cluster.md", "A server that lost its directory", &[]).await?;
+    operator.follow("operate/cluster.md", "Replace a server's disk", &[]).await?;
 
     let own_backup =
         [&WITH_N4[..], &[backup::PLACE, ("400 messages", "1 message"), (" 400 ", " 1 ")]].concat();
@@ -92,7 +93,7 @@ async fn the_first_month_needs_only_the_commands_of_the_manual() -> Result<()> {
     operator.follow(backup::PAGE, "Restore a cluster", &own_backup).await?;
     ensure!(operator.run("nats --context prod/app.json stream get ORDERS 1").await?.contains("order 1"));
 
-    operator.follow("operate/cluster.md", "A server that will not return", &[]).await?;
+    operator.follow("operate/cluster.md", "Remove a server", &[]).await?;
     operator.follow("operate/security.md", "Remove an account", &[]).await?;
     operator.perform(&manual::task(GUIDE, SETUP[2], &[])?[2..]).await?;
     operator.has_followed(&FIRST_MONTH)

@@ -43,7 +43,7 @@ static HERE_DOCUMENT: LazyLock<Regex> =
 
 /// A command, and lines that it must print in this order. `...` stands for any text.
 pub(crate) struct Step {
-    /// Its page and line, as in `reference/cli.md:12`.
+    /// Its page and line, as in `build/streams.md:12`.
     pub(crate) place: String,
     heading: String,
     pub(crate) command: String,

@@ -38,7 +38,7 @@ async fn the_checksum_of_the_package_equals_that_of_rocksdb() -> Result<()> {
     Ok(())
 }
 
-async fn demand_that_links_resolve(dir: &std::path::Path, manual: &str) -> Result<()> {
+async fn demand_that_links_resolve(dir: &Path, manual: &str) -> Result<()> {
     let link = regex::Regex::new(r"\]\(([^():#]+)[#)]")?;
     for page in shell(dir, &format!("find {manual} -name '*.md'")).await?.lines() {
         let page = dir.join(page);

@@ -92,7 +92,8 @@ async def fill(node, subject, count, size=100_000):
 
 
 def test_the_manual_the_rules_and_these_tests_have_the_same_kinds():
-    rows = re.findall(r"^\| (?:error|warning).*", (DEPLOY / "docs/operate/monitoring.md").read_text(), re.MULTILINE)
+    page = (DEPLOY / "docs/reference/monitoring.md").read_text()
+    rows = re.findall(r"^\| (?:error|warning).*", page, re.MULTILINE)
     listed = re.findall(r"`(\w+)`", " ".join(rows))
     ruled = re.findall(r'levee_problem\{kind=~?"([\w|]+)"', (DEPLOY / "monitoring/alerts.yml").read_text())
     calls = " ".join(re.findall(r"\.sees\(.*?\)\n", Path(__file__).read_text(), re.DOTALL))

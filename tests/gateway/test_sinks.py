@@ -22,7 +22,7 @@ from h2.events import RequestReceived
 from support.harness import Sink, basic, event, free_port, until
 from test_attempts import TRIGGER, finish
 
-MANUAL = Path(__file__).parents[2] / "deploy/docs/build/triggers.md"
+MANUAL = Path(__file__).parents[2] / "deploy/docs/reference/triggers.md"
 
 
 def self_signed(directory, name):

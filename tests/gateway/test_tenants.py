@@ -23,7 +23,7 @@ A, B = basic("a"), basic("b")
 HOOK = {"bus": "orders", "dialect": "github", "secrets": ["secret"]}
 # A quarter of them is for connections.
 FILES = 1024
-# What the server may have resident while one account fills its shares. `security.md` states it.
+# What the server may have resident while one account fills its shares. `reference/security.md` states it.
 MEMORY_MIB_MAX = 1024
 
 

@@ -23,7 +23,7 @@ def execute(program, node):
 
 
 def test_the_transaction_example_writes_invoices_and_commits_their_orders(servers):
-    (program,), (node,) = blocks("Transactions"), servers.start()
+    (program,), (node,) = blocks("Process records exactly once"), servers.start()
     kafka = Kafka([node])
     kafka.produce("orders", [("ann", "order 1"), ("bob", "order 2")])
 
@@ -34,7 +34,7 @@ def test_the_transaction_example_writes_invoices_and_commits_their_orders(server
 
 
 def test_the_sasl_example_logs_in_and_produces(servers):
-    users, program = blocks("Access")
+    users, program = blocks("Log in")
     (node,) = servers.start(top=users)
 
     execute(program, node)

@@ -40,7 +40,7 @@ def worker(stream, action="", **more):
 
 
 def test_the_manual_has_the_table_of_options(node, name):
-    page = (Path(__file__).parents[2] / "deploy/docs/build/options.md").read_text()
+    page = (Path(__file__).parents[2] / "deploy/docs/reference/options.md").read_text()
     node.create(name)
     node.api(**worker(name))
 
@@ -49,7 +49,7 @@ def test_the_manual_has_the_table_of_options(node, name):
         for one in json.loads(node.levee("option", "list", name, *flags, "--json"))["options"]:
             section += f"| `{one['name']}` | {one['values']} | {one['meaning']} |\n"
 
-        assert f"{section}\n" in page, f"deploy/docs/build/options.md must have:\n\n{section}"
+        assert f"{section}\n" in page, f"deploy/docs/reference/options.md must have:\n\n{section}"
 
 
 @pytest.mark.parametrize("partitions", ["1", "2"])

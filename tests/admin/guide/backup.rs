@@ -1,4 +1,4 @@
-//! Follows `operate/backup.md`, and causes the losses that its tasks repair.
+//! Follows the pages on backups, and causes the losses that their tasks repair.
 
 use anyhow::Result;
 
@@ -7,6 +7,9 @@ use crate::machines::SERVERS;
 use crate::manual::{self, split_before};
 
 pub(super) const PAGE: &str = "operate/backup.md";
+const UNDO: &str = "operate/undo.md";
+const REFERENCE: &str = "reference/backups.md";
+pub(super) const PAGES: [&str; 3] = [PAGE, UNDO, REFERENCE];
 pub(super) const PLACE: (&str, &str) = ("/mnt/backups/levee", "$HOME/backups");
 /// The time to which the manual goes back.
 const BEFORE_THE_PURGE: &str = "2027-01-04T15:29:43Z";
@@ -20,7 +23,7 @@ async fn backups_repair_a_lost_cluster_a_mistake_and_damage() -> Result<()> {
     operator.set_up().await?;
     operator.follow("operate/security.md", "Give a new application its own account", &[]).await?;
     publish(&operator, 399).await?;
-    operator.follow(PAGE, "Archives of single streams", &[]).await?;
+    operator.follow(REFERENCE, "Archives of single streams", &[]).await?;
 
     let steps = manual::task(PAGE, "Back up", &[PLACE])?;
     let (first, prune) = split_before(&steps, "levee backup prune")?;
@@ -37,7 +40,7 @@ async fn backups_repair_a_lost_cluster_a_mistake_and_damage() -> Result<()> {
     undo_a_purge(&mut operator).await?;
     go_back_in_time(&mut operator).await?;
     survive_damage(&mut operator).await?;
-    operator.has_followed(&[PAGE])
+    operator.has_followed(&PAGES)
 }
 
 async fn undo_a_purge(operator: &mut Operator) -> Result<()> {
@@ -45,7 +48,7 @@ async fn undo_a_purge(operator: &mut Operator) -> Result<()> {
     operator.run("levee backup create").await?;
     operator.run(&format!("{NATS_AS_APP} stream purge ORDERS --keep 387 --force")).await?;
 
-    operator.perform(&manual::task(PAGE, "Undo a purge", &[])?).await?;
+    operator.perform(&manual::task(UNDO, "Undo a purge", &[])?).await?;
     operator.run(&format!("{NATS_AS_APP} consumer rm ORDERS billing --force")).await.map(drop)
 }
 
@@ -56,8 +59,10 @@ async fn go_back_in_time(operator: &mut Operator) -> Result<()> {
     operator.run(&format!("{NATS_AS_APP} stream purge ORDERS --keep 200 --force")).await?;
     publish(operator, 20).await?;
 
-    operator.perform(&manual::task(PAGE, "A point in time", &[(BEFORE_THE_PURGE, time.trim())])?).await?;
-    operator.perform(&manual::task(PAGE, "Look at a copy instead", &[])?).await?;
+    operator
+        .perform(&manual::task(UNDO, "Go back to a point in time", &[(BEFORE_THE_PURGE, time.trim())])?)
+        .await?;
+    operator.perform(&manual::task(UNDO, "Look at a copy instead", &[])?).await?;
     operator.run(&format!("{NATS_AS_APP} stream rm ORDERS_OLD --force")).await.map(drop)
 }
 

@@ -9,16 +9,16 @@ use crate::manual::{self, Step};
 
 /// A page, the start of its commands that do not run, and the reason. An empty start stands for all.
 const UNRUN: &[(&str, &str, &str)] = &[
-    ("operate/accounts.md", "", "it needs a server with the configuration that the page shows"),
-    ("build/clients.md", "levee site drill", "it needs two sites, and a client with the wrong setting"),
     ("build/durability.md", "levee option set METRICS", "it names a stream that the page does not create"),
     ("build/events.md", "", "its last command reads until Ctrl-C"),
     ("build/kafka.md", "", "it needs Kafka's clients"),
-    ("operate/kubernetes.md", "", "it needs Kubernetes and the Helm chart"),
     ("build/mqtt.md", "", "it needs MQTT clients"),
+    ("build/triggers.md", "", "it needs the bus and the sink that the page sets up without `$ `"),
+    ("operate/accounts.md", "", "it needs a server with the configuration that the page shows"),
+    ("operate/kubernetes.md", "", "it needs Kubernetes and the Helm chart"),
     ("operate/recovery.md", "", "it needs a corrupt store or a lost quorum"),
     ("operate/sites.md", "", "it needs two sites"),
-    ("build/triggers.md", "", "it needs the bus and the sink that the page sets up without `$ `"),
+    ("reference/clients.md", "levee site drill", "it needs two sites, and a client with the wrong setting"),
 ];
 
 pub(super) fn is_exempt(step: &Step) -> bool {
@@ -38,7 +38,7 @@ pub(super) fn demand_all(page: &str, performed: &BTreeSet<String>) -> Result<()>
 /// The test that follows a page checks at its end that it has left out nothing.
 #[test]
 fn a_test_follows_each_page_that_has_commands() -> Result<()> {
-    let followed = [&[backup::PAGE][..], &FIRST_DAY, &FIRST_MONTH, &monitoring::PAGES, dev::PAGES].concat();
+    let followed = [&backup::PAGES[..], &FIRST_DAY, &FIRST_MONTH, &monitoring::PAGES, dev::PAGES].concat();
 
     for page in manual::pages()?.iter().filter(|page| !followed.contains(&page.as_str())) {
         demand_all(page, &BTreeSet::new())?;

@@ -20,6 +20,7 @@ macro_rules! pages {
 pages! {
     the_examples_of_concepts_work: "start/concepts.md",
     the_tasks_of_streams_work: "build/streams.md",
+    the_examples_in_the_reference_of_streams_work: "reference/streams.md",
     the_tasks_of_options_work: "build/options.md",
     the_tasks_of_consumers_work: "build/consumers.md",
     the_task_of_the_audit_log_works: "operate/audit.md",

@@ -1,4 +1,4 @@
-//! Follows `operate/monitoring.md` with a real Prometheus, and `reference/cli.md`.
+//! Follows `operate/monitoring.md` and its reference, with a real Prometheus.
 
 use anyhow::Result;
 use levee_tests::{skip, tools};
@@ -9,8 +9,8 @@ use crate::manual;
 use crate::package::in_repository;
 
 const MONITORING: &str = "operate/monitoring.md";
-const CLI: &str = "reference/cli.md";
-pub(super) const PAGES: [&str; 2] = [MONITORING, CLI];
+const REFERENCE: &str = "reference/monitoring.md";
+pub(super) const PAGES: [&str; 2] = [MONITORING, REFERENCE];
 
 #[tokio::test]
 async fn an_operator_notices_a_stopped_server() -> Result<()> {
@@ -30,11 +30,13 @@ async fn an_operator_notices_a_stopped_server() -> Result<()> {
     operator.set_up().await?;
 
     operator.follow(MONITORING, "Scrape the cluster with Prometheus", &[("/usr/share/levee/", "")]).await?;
-    for heading in ["Check a server's health", "Send clients to the active site", "Metrics"] {
+    for heading in ["Check a server's health", "Report a problem"] {
         operator.follow(MONITORING, heading, &[]).await?;
     }
-    operator.follow(CLI, "support", &[]).await?;
-    let status = manual::task(CLI, "status", &[])?;
+    for heading in ["The active site", "Metrics"] {
+        operator.follow(REFERENCE, heading, &[]).await?;
+    }
+    let status = manual::task(MONITORING, "Check the cluster", &[])?;
     let (healthy, unhealthy) = status.split_at(1);
     operator.perform(healthy).await?;
 
@@ -43,7 +45,7 @@ async fn an_operator_notices_a_stopped_server() -> Result<()> {
         manual::split_before(&alerts, &format!("ssh -t {} sudo systemctl start", SERVERS[2]))?;
     operator.perform(stop).await?;
     operator.perform(unhealthy).await?;
-    operator.follow(MONITORING, "Find out what is wrong", &[]).await?;
+    operator.follow(REFERENCE, "Problems", &[]).await?;
     operator.perform(start).await?;
 
     operator.has_followed(&PAGES)

@@ -2,11 +2,11 @@
 //!
 //! | cause | page |
 //! |---|---|
-//! | power cut | `durability.md`, "Memory streams" |
-//! | promotions | `sites.md`, "What can be lost" |
-//! | recovery | `recovery.md`, "Lost quorum" |
-//! | restore | `backup.md`, "What a backup guarantees" |
-//! | a stale leader | `clients.md`, "Consuming" |
+//! | power cut | `reference/durability.md`, "Memory streams" |
+//! | promotions | `operate/sites.md`, "What can be lost" |
+//! | recovery | `operate/recovery.md`, "Lost quorum" |
+//! | restore | `reference/backups.md`, "What a backup guarantees" |
+//! | a stale leader | `build/clients.md`, "Consume without losing a message" |
 
 use std::time::Duration;
 
