@@ -4,6 +4,7 @@ mod hub_jetstream;
 mod mirrors;
 mod operations;
 mod relay;
+mod rollups;
 mod scripted;
 mod security;
 mod side;

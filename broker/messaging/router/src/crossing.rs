@@ -37,7 +37,6 @@ use std::sync::Arc;
 use levee_auth::permissions::{PermissionChecker, Verdict};
 use levee_protocol::api::dead_letter_request;
 use levee_protocol::permission::change_of_whole;
-use levee_protocol::subject::has_wildcard;
 use levee_runtime::rng::Rng;
 
 use self::replies::{PendingReply, ReplyTable};
@@ -146,9 +145,6 @@ impl<'a> RouteBuilder<'a> {
         {
             self.map(route, &rules.table, subject, mapping, entry, guard);
             route.checks_dead_letters = is_declaration;
-            route.refuses_wildcard_rollups =
-                route.crossings.iter().any(|to| to.route.refuses_wildcard_rollups);
-            route.refuses_stream_rollups = route.crossings.iter().any(|to| to.route.refuses_stream_rollups);
             return;
         }
         self.looked_up += route.fill(self.router, table, subject, self.scope, self.keep, self.stage);
@@ -167,18 +163,6 @@ impl<'a> RouteBuilder<'a> {
         // Behind an import, the dead-letter subject has another name.
         route.checks_dead_letters =
             is_declaration && route.crossings.iter().all(|next| matches!(next.kind, CrossingKind::Stream));
-        route.refuses_wildcard_rollups =
-            guard.is_some_and(|guard| has_wildcard(subject) && !guard.may_publish_all(subject));
-        let is_imported =
-            route.crossings.iter().any(|next| matches!(next.kind, CrossingKind::Request { .. }));
-        // A peer's interest may be that of its links.
-        let may_leave_cluster = || {
-            route.has_any(&|route| !route.leaves.is_empty())
-                || (route.has_any(&|route| !route.links.is_empty())
-                    && !route.has_any(&|route| route.sinks.iter().any(|sink| self.stage.is_stream(*sink))))
-        };
-        route.refuses_stream_rollups =
-            (is_imported || guard.is_some_and(|guard| !guard.may_publish_all(b">"))) && may_leave_cluster();
         route.prefer_this_cluster(self.router, &table.name, subject, self.stage.has_own() && !is_unchosen);
         if let Some(guard) = guard
             && let Some((stream, whole)) = change_of_whole(subject)

@@ -59,6 +59,15 @@ pub struct LeafEnd {
     pub cluster: Option<ClusterEnd>,
 }
 
+impl LeafEnd {
+    /// Whether the other server may send on every subject that matches `filter`.
+    pub(crate) fn may_publish_all(&self, filter: &[u8]) -> bool {
+        // With responses, the inbound rules lack the allow list.
+        self.rules.inbound.permits_all(filter)
+            && self.responses.as_ref().is_none_or(|guard| guard.may_publish_all(filter))
+    }
+}
+
 /// This node's role on a link. By default the server that dials is the leaf.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Role {
@@ -77,6 +86,8 @@ pub struct Origin(pub u64);
 impl Origin {
     /// Of messages and interest that did not come over a link.
     pub(crate) const NONE: Self = Self(0);
+    /// Of a message that must cross no link. The origins of links are odd.
+    pub(crate) const CONFINED: Self = Self(2);
 
     /// The account is part of it, so that a message can return to its cluster through an export.
     pub fn named(account: &AccountName, cluster: &str) -> Self {
@@ -88,6 +99,12 @@ impl Origin {
     /// For a link that shares its origin with no other.
     pub fn unique() -> Self {
         Self(Rng::new().draw() | 1)
+    }
+
+    /// Whether a message of this origin may not go to the cluster `to`.
+    #[inline]
+    pub(crate) fn excludes(self, to: Self) -> bool {
+        self == to || self == Self::CONFINED
     }
 
     /// Whether both are the same cluster behind a link.

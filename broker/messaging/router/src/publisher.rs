@@ -3,14 +3,15 @@
 
 mod confirmed;
 mod leaf;
+mod rollups;
 
 use std::sync::Arc;
 
 use levee_auth::permissions::{PermissionChecker, Verdict};
-use levee_protocol::api::{ApiError, PubAck, Rollup, dead_letter_request};
-use levee_protocol::ids::AccountName;
+use levee_protocol::api::dead_letter_request;
 
 pub use self::confirmed::ConfirmingStream;
+use crate::leaf::{LeafEnd, Origin};
 use crate::route::{Route, RouteCache, RouteScope, settle};
 use crate::stage::{Recipients, Stage, Staged};
 use crate::{AccountTable, InboundItem, MessageRef, Router, Subscriber};
@@ -26,6 +27,8 @@ pub struct Publisher {
     subscriber: Arc<Subscriber>,
     /// The client's permissions; `None` if unrestricted.
     guard: Option<Arc<PermissionChecker>>,
+    /// The leaf link that it publishes for, if that may carry only some subjects.
+    limited_link: Option<Arc<LeafEnd>>,
     scope: RouteScope,
     routes: RouteCache,
     /// The subject that a mapping chose for the last refused publish.
@@ -65,6 +68,7 @@ impl Publisher {
             router,
             subscriber,
             guard: None,
+            limited_link: None,
             scope: RouteScope::default(),
             routes: RouteCache::new(),
             refused_as: None,
@@ -176,13 +180,14 @@ impl Publisher {
         item: InboundItem,
         wants_no_responders: bool,
     ) -> Published {
+        let is_confined = self.is_confined(at, staged);
+        if is_confined && self.refuses_confined(at, staged.message) {
+            return Published::default();
+        }
         let Some(account) = &self.account else { return Published::default() };
         let route = self.routes.route(at);
-        if (route.refuses_wildcard_rollups || route.refuses_stream_rollups)
-            && !staged.message.header.is_empty()
-            && refuse_rollup(&self.router, &account.name, route, staged.message)
-        {
-            return Published::default();
+        if is_confined {
+            self.stage.origin = Origin::CONFINED;
         }
         if let Some(misdirection) = &mut route.misdirection {
             misdirection.note(&self.router, &account.name, self.subscriber.cid);
@@ -196,6 +201,7 @@ impl Publisher {
                 self.stage.deliver(&account.name, at, route, &marked, Recipients::All)
             }
         };
+        self.stage.origin = Origin::NONE;
         // A client retries after "no responders", so this publish must have no effect, even if a stream has a
         // leader by now.
         let has_no_responders =
@@ -255,34 +261,6 @@ impl Publisher {
     #[inline]
     pub fn take_looked_up(&mut self) -> usize {
         self.routes.take_looked_up()
-    }
-}
-
-/// Answers a rollup with an error, and returns whether the message is one. A stream behind a link does not know the user.
-#[cold]
-fn refuse_rollup(
-    router: &Arc<Router>,
-    account: &AccountName,
-    route: &Route,
-    message: MessageRef<'_>,
-) -> bool {
-    let error =
-        if route.refuses_wildcard_rollups && Rollup::wildcard(message.subject, message.header).is_some() {
-            Rollup::too_wide()
-        } else if route.refuses_stream_rollups && Rollup::is_of_stream(message.header) {
-            Rollup::unverifiable()
-        } else {
-            return false;
-        };
-    reject(router, account, message, &error);
-    true
-}
-
-fn reject(router: &Arc<Router>, account: &AccountName, message: MessageRef<'_>, error: &ApiError) {
-    if !message.reply.is_empty() {
-        let mut text = Vec::new();
-        PubAck::encode_rejection("", error, &mut text);
-        router.batch().answer(account, message.reply, &text);
     }
 }
 

@@ -46,10 +46,8 @@ pub struct Route {
     pub(crate) verdict: Verdict,
     /// Whether a restricted user's request on it can set a dead-letter subject in its own account.
     pub(crate) checks_dead_letters: bool,
-    /// Whether its subject has wildcards that match subjects on which the publisher may not publish.
-    pub(crate) refuses_wildcard_rollups: bool,
-    /// Whether the publisher's subjects are limited, and its messages may reach a stream in another cluster, which does not know that.
-    pub(crate) refuses_stream_rollups: bool,
+    /// Whether a peer has plain subscribers behind a link.
+    pub(crate) has_link_of_peer: bool,
     /// Whether it is on the stage's list of routes with deliveries to count.
     pub(crate) is_uncounted: bool,
     /// Set if it is meant for a fenced stream or a standby.
@@ -131,12 +129,25 @@ impl Route {
         property(self) || self.crossings.iter().any(|next| next.route.has_any(property))
     }
 
+    /// Whether a message on it can go to a peer, a leaf link or another cluster.
+    pub(super) fn reaches_other_servers(&self) -> bool {
+        !self.links.is_empty()
+            || self.queues.iter().any(|group| !group.remote.is_empty())
+            || self.reaches_link()
+    }
+
+    /// Whether a message on it can leave the cluster, from this server or from a peer.
+    pub(super) fn reaches_link(&self) -> bool {
+        !self.leaves.is_empty()
+            || self.has_link_of_peer
+            || self.queues.iter().any(|group| !group.behind_leaves.is_empty())
+    }
+
     pub(super) fn clear(&mut self) {
         self.crossings.clear();
         self.is_mapped = false;
         self.checks_dead_letters = false;
-        self.refuses_wildcard_rollups = false;
-        self.refuses_stream_rollups = false;
+        self.has_link_of_peer = false;
         self.plain.clear();
         self.queues.clear();
         self.links.clear();
@@ -205,6 +216,7 @@ impl Route {
                 }
                 let slot = stage.link_slot(&remote.link);
                 if remote.queue.is_empty() {
+                    self.has_link_of_peer |= remote.origin != Origin::NONE;
                     if self.links.iter().all(|known| known.slot != slot) {
                         self.links.push(LinkTarget { slot });
                     }

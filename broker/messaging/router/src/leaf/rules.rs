@@ -104,6 +104,14 @@ impl SubjectRules {
         self.0.as_ref().is_none_or(|rules| rules.may_subscribe(subject, queue))
     }
 
+    /// Whether every subject that matches `filter` passes.
+    pub(crate) fn permits_all(&self, filter: &[u8]) -> bool {
+        let Some(rules) = &self.0 else { return true };
+        let SubscribeGrant { allow, deny } = &rules.grant().subscribe;
+        (allow.is_empty() || allow.iter().any(|entry| is_subset(filter, entry.filter.as_bytes())))
+            && !deny.iter().any(|entry| collides(filter, entry.filter.as_bytes()))
+    }
+
     /// Whether the topic of a stored message passes. Other subjects do.
     #[inline]
     pub fn permits_topic(&self, subject: &[u8], frontends: &FrontendSubjects) -> bool {

@@ -4,7 +4,7 @@
 use levee_protocol::api::Rollup;
 use levee_protocol::ids::AccountName;
 
-use super::{Published, Publisher, RouteId, reject};
+use super::{Published, Publisher, RouteId, rollups};
 use crate::crossing::{Crossing, CrossingKind};
 use crate::route::Route;
 use crate::services::ServiceRegistry;
@@ -59,7 +59,7 @@ impl Publisher {
         // The first publisher has authorized only the message's own subject.
         if Rollup::is_of_stream(message.header) || Rollup::wildcard(message.subject, message.header).is_some()
         {
-            reject(&self.router, &account.name, message, &Rollup::unverifiable());
+            rollups::refuse(&self.router, &account.name, message);
             return true;
         }
         let mut sinks = self.router.services().resolve(&account.name, message.subject).sinks.into_iter();

@@ -16,7 +16,7 @@ impl Stage {
     pub(super) fn pick_behind_leaf(&mut self, group: &QueueGroup) -> Option<Via> {
         let origin = self.origin;
         let weight =
-            |members: &LeafMembers| if members.origin == origin { 0 } else { members.weight as usize };
+            |members: &LeafMembers| if origin.excludes(members.origin) { 0 } else { members.weight as usize };
         let total: usize = group.behind_leaves.iter().map(weight).sum();
         if total == 0 {
             return None;
@@ -52,7 +52,7 @@ impl Stage {
             let is_plain = leaf.is_plain && (leaf.needs_repeats || !repeat::is_repeat(staged));
             let is_wanted = (is_for_plain && is_plain) || queues.peek().is_some();
             // Routes of a peer's messages are shared by all origins, so the origin is checked for each message.
-            if !is_wanted || leaf.end.origin == self.origin {
+            if !is_wanted || self.origin.excludes(leaf.end.origin) {
                 continue;
             }
             let to_cluster = match leaf.end.cluster.as_ref().zip(leaf.cluster.as_ref()) {
