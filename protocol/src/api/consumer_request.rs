@@ -65,6 +65,16 @@ pub struct ConsumerResetRequest {
     pub seq: u64,
 }
 
+/// Where a reset makes a consumer continue. Unlike the sequence of a [`ConsumerResetRequest`], it cannot be beyond the stream's end.
+#[derive(Clone, Copy, Debug, Eq, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ResetPosition {
+    /// At the first message from this sequence on.
+    Sequence(u64),
+    /// In each partition, at the first message from this time on, or at the first unacknowledged one if that is earlier.
+    Time(Timestamp),
+}
+
 /// Release the pinned client of a priority group.
 #[derive(Clone, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(default)]

@@ -110,7 +110,8 @@ pub use consumer_conflict::{ConflictEffect, ConsumerConflict};
 pub use consumer_extension::{Extensions, KeySource};
 pub use consumer_info::{ConsumerInfo, PriorityGroupState, SequenceInfo};
 pub use consumer_request::{
-    ConsumerCreateAction, ConsumerCreateRequest, ConsumerPauseRequest, ConsumerResetRequest, UnpinRequest,
+    ConsumerCreateAction, ConsumerCreateRequest, ConsumerPauseRequest, ConsumerResetRequest, ResetPosition,
+    UnpinRequest,
 };
 pub use consumer_span::SpanState;
 pub use endpoints::{Endpoint, Request, Scope};

@@ -150,6 +150,15 @@ pub struct ConsumerReset {
     pub reset_seq: Seq,
 }
 
+/// What a client needs of a [`ConsumerReset`].
+#[derive(Clone, Copy, Debug, Deserialize)]
+pub struct ResetDone {
+    /// The sequence at which delivery resumes. It is a sum for a consumer of all partitions.
+    pub reset_seq: Seq,
+    /// The messages that the consumer will deliver.
+    pub num_pending: u64,
+}
+
 /// The response to message get.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct MessageFound {

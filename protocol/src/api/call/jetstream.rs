@@ -7,14 +7,14 @@ use crate::api::consumer_return::{Original, ReturnCheckRequest, ReturnRequest, R
 use crate::api::endpoints::{Endpoint, codec};
 use crate::api::lanes::ConsumerLanes;
 use crate::api::response::{
-    ConsumerList, ConsumerPaused, MessageFound, Purged, RestoreBegun, SnapshotBegun, StreamDescribed,
-    StreamList, StreamNames,
+    ConsumerList, ConsumerPaused, MessageFound, Purged, ResetDone, RestoreBegun, SnapshotBegun,
+    StreamDescribed, StreamList, StreamNames,
 };
 use crate::api::site::terms::TermPageRequest;
 use crate::api::{
     AccountInfo, ConsumerCreateRequest, ConsumerInfo, ConsumerPauseRequest, ConsumerResetRequest, GetRequest,
-    MessageDeleteRequest, NamesRequest, PurgeRequest, RestoreRequest, ServerPeerRequest, SnapshotRequest,
-    StepDownRequest, StoredMessage, StreamConfig, StreamInfo, StreamInfoRequest,
+    MessageDeleteRequest, NamesRequest, PurgeRequest, ResetPosition, RestoreRequest, ServerPeerRequest,
+    SnapshotRequest, StepDownRequest, StoredMessage, StreamConfig, StreamInfo, StreamInfoRequest,
 };
 use crate::time::Timestamp;
 
@@ -187,6 +187,12 @@ pub fn consumer_pause(stream: &str, consumer: &str, until: Option<Timestamp>) ->
 pub fn consumer_reset(stream: &str, consumer: &str, seq: u64) -> Call<ConsumerInfo> {
     let body = if seq == 0 { Vec::new() } else { json(&ConsumerResetRequest { seq }) };
     typed(Endpoint::ConsumerReset, &[stream, consumer], body)
+}
+
+/// Makes a consumer continue at a time, or at a sequence within its stream. Only Levee has this request.
+#[must_use]
+pub fn consumer_reset_to(stream: &str, consumer: &str, position: ResetPosition) -> Call<ResetDone> {
+    typed(Endpoint::ConsumerReset, &[stream, consumer], codec::encode_reset_position(position))
 }
 
 /// Like [`consumer_reset`] to the ack floor. Levee adds the stream's latest terms to the response.

@@ -25,7 +25,7 @@ use crate::api::site::protection::{
 use crate::api::site::terms::{LATEST, PAGE_KEY, TermPageRequest, TermRequest};
 use crate::api::site::witnesses::{LeaseRequest, WitnessRequest};
 use crate::api::site::{CheckRequest, PromoteRequest, RefreshRequest};
-use crate::api::{ApiError, ConsumerResetRequest};
+use crate::api::{ApiError, ConsumerResetRequest, ResetPosition};
 use crate::ids::GroupId;
 
 /// In place of a stream's name, so that moving the clients needs the permissions of a failover of all streams.
@@ -259,6 +259,17 @@ pub(crate) fn encode_reset_with_terms() -> Vec<u8> {
 /// Reads the body of [`Endpoint::ConsumerReset`], and the page of terms that its response is to have.
 pub fn decode_reset(body: &[u8]) -> Result<(ConsumerResetRequest, Option<u64>), ApiError> {
     Ok((parse_request(body, Strictness::Lenient)?, term_page(body)))
+}
+
+/// The `seq` is an object for the same reason as that of a return.
+pub(crate) fn encode_reset_position(position: ResetPosition) -> Vec<u8> {
+    to_json(&json!({ "seq": { "to": position } }))
+}
+
+/// The position in the body of [`Endpoint::ConsumerReset`]. A body without one is for [`decode_reset`].
+pub fn decode_reset_position(body: &[u8]) -> Result<Option<ResetPosition>, ApiError> {
+    let document: Value = plain(body).unwrap_or_default();
+    document["seq"].get("to").map(ResetPosition::deserialize).transpose().map_err(ApiError::invalid_json)
 }
 
 fn term_page(body: &[u8]) -> Option<u64> {

@@ -1,23 +1,36 @@
 //! `$JS.API.CONSUMER.RESET.*`: an empty request goes back to the ack floor. A mirror or source also gets the terms of the stream
 //! through its consumer.
+//!
+//! As in nats-server, a plain sequence may be beyond the stream's end. A [`ResetPosition`] is what people type, so it is checked.
 
 use levee_broker_core::stream::Reply;
 use levee_protocol::api::endpoints::codec;
 use levee_protocol::api::response::ConsumerReset;
 use levee_protocol::api::site::terms::TermPageRequest;
-use levee_protocol::api::{AckPolicy, ApiError};
+use levee_protocol::api::{AckPolicy, ApiError, ConsumerConfig, DeliverPolicy, ResetPosition};
 use levee_protocol::command::StreamCommand;
-use levee_protocol::ids::Seq;
+use levee_protocol::ids::{ConsumerName, Seq};
+use levee_protocol::time::Timestamp;
+use levee_replica::stream::LeaderHandle;
 
 use crate::api::context::{ApiResult, Context, non_idempotent_failure, non_retryable};
 use crate::api::{consumer_info, sourcing};
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
-    let (request, page) = codec::decode_reset(cx.body)?;
+    let position = codec::decode_reset_position(cx.body)?;
+    let (request, page) = if position.is_some() { Default::default() } else { codec::decode_reset(cx.body)? };
     let led = cx.local_leader()?;
     let name = cx.consumer()?;
     let now = cx.jetstream.server.clock().now();
-    let command = StreamCommand::ResetConsumer { now, name: name.clone(), seq: Seq(request.seq) };
+    let seq = match position {
+        Some(position) => {
+            let config = led.replica.read(|machine, _| Some(machine.consumer(&name)?.config().clone()));
+            check(&config.ok_or_else(ApiError::consumer_not_found)?, position, now)?;
+            resolve(&led, &name, position)?
+        }
+        None => Seq(request.seq),
+    };
+    let command = StreamCommand::ResetConsumer { now, name: name.clone(), seq };
     let reset_seq = match led.replica.commit(&command).await {
         Ok(Reply::Reset { seq }) => seq,
         Ok(Reply::Rejected(error)) => return Err(error),
@@ -32,6 +45,63 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         sourcing::show_origin(config, &led, page);
     }
     Ok(cx.request.endpoint.success(&ConsumerReset { info, reset_seq }))
+}
+
+/// Refuses a position for the reasons that are the same in all partitions.
+pub(super) fn check(
+    config: &ConsumerConfig,
+    position: ResetPosition,
+    now: Timestamp,
+) -> Result<(), ApiError> {
+    let refusal = match (config.deliver_policy, position, config.opt_start_time) {
+        (DeliverPolicy::Last | DeliverPolicy::LastPerSubject | DeliverPolicy::New, ..) => {
+            "the consumer's deliver policy allows no reset to a time or a sequence; create a consumer that starts there"
+                .to_owned()
+        }
+        (_, ResetPosition::Time(time), _) if time > now => {
+            format!("{time} is in the future; the server's time is {now}")
+        }
+        (_, ResetPosition::Time(time), Some(start)) if time < start => {
+            format!("{time} is before the consumer's start, {start}")
+        }
+        _ => return Ok(()),
+    };
+    Err(ApiError::invalid_reset(refusal))
+}
+
+/// The sequence of a position in one stream or partition. That after the last message is valid, and skips the backlog.
+pub(super) fn resolve(
+    led: &LeaderHandle,
+    name: &ConsumerName,
+    position: ResetPosition,
+) -> Result<Seq, ApiError> {
+    led.replica.try_read_messages(|machine, view| {
+        let ledger = machine.consumer(name).ok_or_else(ApiError::consumer_not_found)?;
+        let config = ledger.config();
+        let since = |time| machine.first_since(time, view).map_err(ApiError::stream_general);
+        let start = config.opt_start_time.map_or(Ok(Seq(config.opt_start_seq)), since)?;
+        let (first, end) = (machine.first_seq().max(Seq(1)), machine.last_seq().next());
+        let seq = match position {
+            ResetPosition::Sequence(seq) => Seq(seq).max(first),
+            // The consumer may lag behind that time, perhaps in one partition only, and a rewind must skip nothing.
+            ResetPosition::Time(time) => {
+                since(time)?.min(ledger.ack_state().floor().stream.next().max(first).max(start))
+            }
+        };
+        let cause = if seq > end {
+            "beyond the stream's end"
+        } else if seq < start {
+            "before the consumer's start"
+        } else {
+            return Ok(seq);
+        };
+        let (seq, low, high) = (seq.0, first.max(start).0, end.0);
+        Err(ApiError::invalid_reset(if low <= high {
+            format!("sequence {seq} is {cause}; the valid range is {low} to {high}")
+        } else {
+            format!("the consumer starts at sequence {low}, which the stream has not reached")
+        }))
+    })
 }
 
 pub(super) fn earlier_terms(cx: &Context<'_>, TermPageRequest { end }: TermPageRequest) -> ApiResult {

@@ -147,6 +147,21 @@ fn a_promotion_with_a_gap_has_the_bytes_of_release_0_6_0() {
 }
 
 #[test]
+fn a_reset_to_a_position_is_refused_by_a_server_that_knows_only_sequences() {
+    for (position, body) in [
+        (ResetPosition::Sequence(7), r#"{"seq":{"to":{"sequence":7}}}"#),
+        (ResetPosition::Time(Timestamp(0)), r#"{"seq":{"to":{"time":"1970-01-01T00:00:00Z"}}}"#),
+    ] {
+        assert_eq!(str::from_utf8(&call::consumer_reset_to("S", "C", position).body), Ok(body));
+        assert_eq!(identify("CONSUMER.RESET.S.C", body), Endpoint::ConsumerReset);
+        assert_eq!(decode_reset_position(body.as_bytes()), Ok(Some(position)));
+        assert!(decode_reset(body.as_bytes()).is_err());
+    }
+    assert_eq!(decode_reset_position(br#"{"seq":7}"#), Ok(None));
+    assert!(decode_reset_position(br#"{"seq":{"to":{"time":"noon"}}}"#).is_err());
+}
+
+#[test]
 fn a_reset_with_terms_has_the_bytes_of_release_0_6_0() {
     let call = call::consumer_reset_with_terms("S", "C");
 

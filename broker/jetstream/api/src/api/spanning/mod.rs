@@ -24,12 +24,12 @@ use std::sync::Arc;
 use futures::StreamExt as _;
 use levee_broker_core::stream::Reply;
 use levee_copies::backup::restore::Spanning;
-use levee_protocol::api::endpoints::{Endpoint, Request};
-use levee_protocol::api::envelope::{self, Strictness};
+use levee_protocol::api::endpoints::{Endpoint, Request, codec};
+use levee_protocol::api::envelope;
 use levee_protocol::api::response::{ConsumerReset, Done};
 use levee_protocol::api::site::IMPORT_SITE;
 use levee_protocol::api::{
-    ApiError, ConsumerCreateAction, ConsumerCreateRequest, ConsumerPauseRequest, ConsumerResetRequest,
+    ApiError, ConsumerCreateAction, ConsumerCreateRequest, ConsumerPauseRequest, ResetPosition,
     RetentionPolicy, SpanState, StreamConfig, kept_options,
 };
 use levee_protocol::command::StreamCommand;
@@ -45,7 +45,7 @@ pub(crate) use self::parts::register_rpcs;
 use self::parts::{CALLS_MAX, Operation, Partitioned, Verdict};
 use crate::JetStream;
 use crate::api::context::{ApiResult, Context, non_retryable, removal_failed};
-use crate::api::{consumer_create, consumer_pause};
+use crate::api::{consumer_create, consumer_pause, consumer_reset};
 
 /// The stream, if a request is about the consumers of a partitioned one.
 pub(super) fn addressed(
@@ -208,15 +208,22 @@ async fn pause(cx: &Context<'_>, stream: &Partitioned) -> ApiResult {
     response.and_then(|response| copied.map(|()| response))
 }
 
-/// Each part goes back to its own ack floor.
+/// Each part goes back to its own ack floor, or to a time.
 async fn reset(cx: &Context<'_>, stream: &Partitioned) -> ApiResult {
-    let request: ConsumerResetRequest = envelope::parse_request(cx.body, Strictness::Lenient)?;
-    if request.seq > 0 {
-        return Err(ApiError::needs_one_sequence("a reset to a sequence", cx.request.stream));
-    }
+    let time = match codec::decode_reset_position(cx.body)? {
+        Some(ResetPosition::Time(time)) => Some(time),
+        None if codec::decode_reset(cx.body)?.0.seq == 0 => None,
+        _ => return Err(ApiError::needs_one_sequence("a reset to a sequence", cx.request.stream)),
+    };
     let name = cx.consumer()?;
-    info::of(cx, stream, &name).await?;
-    let operation = Operation::Reset(name.clone());
+    let config = info::of(cx, stream, &name).await?.config.unwrap_or_default();
+    let operation = match time {
+        Some(time) => {
+            consumer_reset::check(&config, ResetPosition::Time(time), cx.jetstream.server.clock().now())?;
+            Operation::ResetToTime(name.clone(), time)
+        }
+        None => Operation::Reset(name.clone()),
+    };
     // Not retried: a second reset would redeliver what was delivered since.
     let calls: Vec<_> =
         stream.groups().map(|group| parts::call_once::<()>(cx.jetstream, group, &operation)).collect();

@@ -12,8 +12,8 @@ use levee_meta::unavailable;
 use levee_protocol::api::advisory::ClientInfo;
 use levee_protocol::api::endpoints::{Endpoint, Request};
 use levee_protocol::api::{
-    ApiError, ConsumerConfig, ConsumerCreateAction, ConsumerCreateRequest, ConsumerInfo, SpanState,
-    StreamConfig,
+    ApiError, ConsumerConfig, ConsumerCreateAction, ConsumerCreateRequest, ConsumerInfo, ResetPosition,
+    SpanState, StreamConfig,
 };
 use levee_protocol::command::StreamCommand;
 use levee_protocol::command::meta::StreamAssignment;
@@ -33,7 +33,7 @@ use super::{copying, duty};
 use crate::JetStream;
 use crate::api::context::Context;
 use crate::api::option_change::OptionChange;
-use crate::api::{catch_up, consumer_create, consumer_lanes, read_queue};
+use crate::api::{catch_up, consumer_create, consumer_lanes, consumer_reset, read_queue};
 
 /// The partitions that one request calls at a time.
 pub(super) const CALLS_MAX: usize = 64;
@@ -125,6 +125,8 @@ pub(super) enum Operation {
     InUse(Vec<ConsumerName>),
     /// Resets a part to its ack floor.
     Reset(ConsumerName),
+    /// Resets a part to its first message from this time on.
+    ResetToTime(ConsumerName, Timestamp),
     /// Makes these parts, or all, match their definitions. Responds with [`copying::Copied`].
     Copy(Option<Vec<ConsumerName>>),
     /// To the first partition: responds with the names and configurations of those of these definitions that exist.
@@ -273,6 +275,13 @@ async fn execute(
             catch_up::before(&context(Endpoint::ConsumerReset)).await;
             let now = jetstream.server.clock().now();
             propose(led, &StreamCommand::ResetConsumer { now, name, seq: Seq::NONE }).await?;
+            Value::Null
+        }
+        Operation::ResetToTime(name, time) => {
+            catch_up::before(&context(Endpoint::ConsumerReset)).await;
+            let seq = consumer_reset::resolve(led, &name, ResetPosition::Time(time))?;
+            let now = jetstream.server.clock().now();
+            propose(led, &StreamCommand::ResetConsumer { now, name, seq }).await?;
             Value::Null
         }
         Operation::Copy(names) => json!(copying::copy(jetstream, led, names).await?),
