@@ -47,7 +47,7 @@ fn stream_name(text: &str) -> Result<String, String> {
     stream.or_else(|error| stream_of_topic(text).ok_or_else(|| error.to_string()))
 }
 
-fn time(text: &str) -> Result<Timestamp, &'static str> {
+pub(crate) fn time(text: &str) -> Result<Timestamp, &'static str> {
     let ago = parse_with_days(text).filter(|span| *span >= Nanos::ZERO);
     let time =
         ago.map(|ago| Clock::system().now().plus(Nanos(-ago.0))).or_else(|| Timestamp::parse(text).ok());

@@ -19,7 +19,10 @@ const GROUPS: [(&str, &[&str]); 5] = [
     ("Commands to run servers", &["dev", "init", "config", "serve", "check", "certs"]),
     (
         "Commands for streams and their data",
-        &["apply", "export", "option", "lanes", "redrive", "trace", "erase", "tier", "connect", "migrate"],
+        &[
+            "apply", "export", "option", "lanes", "rewind", "redrive", "trace", "erase", "tier", "connect",
+            "migrate",
+        ],
     ),
     (
         "Commands to operate a cluster",
@@ -81,6 +84,8 @@ const EXAMPLES: &[&str] = &[
     "levee recover --dry-run",
     "levee redrive DEAD --filter dead.billing --dry-run",
     "levee reload",
+    "levee rewind ORDERS billing --to 2h",
+    "levee rewind ORDERS billing --to 2026-05-01T12:00:00Z",
     "levee scrub ORDERS",
     "levee server drain n3",
     "levee server remove n3",

@@ -32,6 +32,7 @@ mod recover;
 mod redrive;
 mod reload;
 mod reports;
+mod rewind;
 mod runtime;
 mod scrub;
 mod serve;
@@ -110,6 +111,7 @@ enum Command {
     Option(Box<option::Options>),
     Recover(Box<recover::Recover>),
     Redrive(Box<redrive::Redrive>),
+    Rewind(Box<rewind::Rewind>),
     Reload(reload::Reload),
     Scrub(Box<scrub::Scrub>),
     /// Replicate streams between sites and fail over: status, protect, switchover, promote, rejoin.
@@ -240,6 +242,7 @@ fn run_command() -> ExitCode {
         Some(Command::Tier(tier)) => tier.run(),
         Some(Command::Audit(audit)) => audit.run(),
         Some(Command::Lanes(lanes)) => lanes.run(),
+        Some(Command::Rewind(rewind)) => rewind.run(),
         Some(Command::Trace(trace)) => trace.run(),
         Some(Command::Upgrade(upgrade)) => upgrade.run(),
         Some(Command::Serve { flags }) => serve::run(serve::Name::Levee, &program, flags.into_iter()),

@@ -1,0 +1,62 @@
+//! `levee rewind`: makes a consumer deliver its messages again from a time on.
+
+use std::process::ExitCode;
+
+use anyhow::Context as _;
+use levee_protocol::api::{ApiError, ResetPosition, call};
+use levee_protocol::time::Timestamp;
+use serde_json::json;
+
+use crate::audit::time;
+use crate::connection::AccountConnection;
+use crate::table::{count, print, printable};
+
+/// The exit code for invalid input.
+const INVALID: u8 = 2;
+
+/// Make a consumer deliver its messages again from a time on.
+///
+/// It covers all partitions of a stream, and the workers can stay connected. It skips nothing: a consumer that has not reached that
+/// time continues at its first unacknowledged message.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Rewind {
+    /// The stream.
+    stream: String,
+    /// The consumer.
+    consumer: String,
+    /// An RFC 3339 time, or a time span before now such as 2h or 7d.
+    #[arg(long, value_name = "TIME", value_parser = time)]
+    to: Timestamp,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    connection: AccountConnection,
+}
+
+impl Rewind {
+    pub(crate) fn run(self) -> ExitCode {
+        crate::run_with_exit_code("rewind", self.rewind())
+    }
+
+    async fn rewind(&self) -> anyhow::Result<ExitCode> {
+        let Self { stream, consumer, to, .. } = self;
+        let client = self.connection.client("levee rewind").await?;
+        let what = printable(&format!("consumer {consumer} of stream {stream}"));
+        let pending =
+            match client.call(call::consumer_reset_to(stream, consumer, ResetPosition::Time(*to))).await {
+                Err(error) if error.has_code(ApiError::invalid_reset("").err_code) => {
+                    eprintln!("levee rewind: {what}: {error}");
+                    return Ok(ExitCode::from(INVALID));
+                }
+                response => response.with_context(|| what.clone())?.num_pending,
+            };
+        if self.json {
+            let report = json!({ "stream": stream, "consumer": consumer, "to": to, "num_pending": pending });
+            print(&format!("{report:#}\n"));
+        } else {
+            print(&format!("Rewound {what} to {to}. It has {} to deliver.\n", count(pending, "message")));
+        }
+        Ok(ExitCode::SUCCESS)
+    }
+}
