@@ -69,6 +69,14 @@ async def act(page, name, fields=None, confirm=None):
     assert left_open == [], left_open[0][-300:]
 
 
+async def refused(page, name, fields, error, confirm=None):
+    """Tries the action behind a button, which must fail with this error."""
+    await button(page, name).click()
+    await submit(page, fields, confirm)
+    await expect(page.get_by_role("dialog").get_by_role("alert")).to_contain_text(error)
+    await button(page, "Cancel").click()
+
+
 async def log_in(page, user):
     await button(top_bar(page), "Log in").click()
     await submit(page, {"User": user, "Password": "pw"})

@@ -77,7 +77,7 @@ async def test_a_consumer_is_inspected_paused_reset_and_deleted(node, page, nats
     assert (await js.consumer_info("S", "worker")).paused
     await act(page, "Resume")
     assert not (await js.consumer_info("S", "worker")).paused
-    await act(page, "Reset", {"Next sequence": "5"}, confirm="worker")
+    await act(page, "Reset", {"Continue at": "5"}, confirm="worker")
     await expect(fact(page, "Lag")).to_have_text("1")
     await act(page, "Delete", confirm="worker")
     await expect(page.get_by_text("No consumers")).to_be_visible()
@@ -97,7 +97,7 @@ async def test_keys_are_put_edited_and_deleted(node, page, nats):
     await button(page, "Edit").click()
     await bucket.put("shop/color", b"green")
     await submit(page, {"Value": "stale"})
-    await expect(page.get_by_role("alert")).to_contain_text("wrong last sequence")
+    await expect(page.get_by_role("alert")).to_contain_text("has changed since you opened it")
     await button(page, "Cancel").click()
 
     await act(page, "Delete", confirm="shop/color")

@@ -1,15 +1,8 @@
 """Creating and editing consumers, buckets and triggers."""
 
-from pages import act, button, fact, go, rows, submit
+from pages import act, button, fact, go, refused, rows, submit
 from playwright.async_api import expect
 from support.harness import event
-
-
-async def refused(page, name, fields, error):
-    await button(page, name).click()
-    await submit(page, fields)
-    await expect(page.get_by_role("alert")).to_contain_text(error)
-    await button(page, "Cancel").click()
 
 
 async def test_a_consumer_is_created_and_edited(node, page):

@@ -90,10 +90,10 @@ async def test_forms_offer_partitions_and_only_what_the_stream_accepts(node, pag
         await page.goto(f"{node.console}#/consumers/{stream}/{name}")
         await button(page, "Reset").click()
         await expect(dialog).to_contain_text("its first unacknowledged message")
-        await expect(dialog.get_by_label("Next sequence")).to_have_count(0)
+        await expect(dialog.get_by_label("Continue at")).to_have_count(int(name == "all"))
         await submit(page, confirm=name)
         await expect(dialog).to_have_count(0)
-    await act(page, "Reset", {"Partition": "1", "Next sequence": "3"}, confirm="all")
+    await act(page, "Reset", {"Partition": "1", "Continue at": "3"}, confirm="all")
     await expect(fact(page, "Undelivered")).to_have_text("18")
 
     await page.goto(node.console + "#/streams/S")

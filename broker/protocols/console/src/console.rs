@@ -13,8 +13,8 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::access::{Attempts, Policy, Sessions};
 use crate::content::watch::Watches;
-use crate::reports::Inventories;
 use crate::reports::history::Recorder;
+use crate::reports::{Censuses, Inventories};
 use crate::slots::Slots;
 
 /// The search requests that one account may have in progress.
@@ -25,6 +25,7 @@ pub(crate) struct Console {
     pub(crate) sessions: Sessions,
     pub(crate) attempts: Attempts,
     pub(crate) inventories: Inventories,
+    pub(crate) censuses: Censuses,
     pub(crate) recorder: Arc<Recorder>,
     pub(crate) watches: Watches,
     pub(crate) searches: Slots,
@@ -45,6 +46,7 @@ impl Console {
             sessions: Sessions::default(),
             attempts: Attempts::default(),
             inventories: Inventories::default(),
+            censuses: Censuses::default(),
             watches: Watches::default(),
             searches: Slots::new("searches", SEARCHES_MAX),
             requests: Semaphore::new(connections_max / 2),

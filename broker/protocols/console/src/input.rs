@@ -109,6 +109,11 @@ impl Search {
     pub(crate) fn matches(&self, text: &str) -> bool {
         self.0.is_empty() || text.to_lowercase().contains(&self.0)
     }
+
+    /// Searches an address as the pages show it.
+    pub(crate) fn matches_address(&self, ip: &str, port: u16) -> bool {
+        self.matches(&if ip.contains(':') { format!("[{ip}]:{port}") } else { format!("{ip}:{port}") })
+    }
 }
 
 /// Reads a JSON body of up to `bytes_max`.

@@ -22,8 +22,17 @@ pub(crate) struct Bucket {
 pub(crate) struct Key {
     key: String,
     revisions: u64,
-    operation: &'static str,
+    operation: Operation,
     message: Message,
+}
+
+/// What a revision does to its key.
+#[derive(Clone, Copy, PartialEq, Serialize)]
+#[serde(rename_all = "UPPERCASE")]
+pub(crate) enum Operation {
+    Put,
+    Del,
+    Purge,
 }
 
 pub(crate) async fn list(
@@ -45,18 +54,23 @@ pub(crate) async fn list(
     subjects.list(&client, &paging, |named, newest| Some(Key::of(named, newest))).await.map(Json)
 }
 
+impl Operation {
+    pub(crate) fn of(revision: &Record) -> Self {
+        let headers = HeaderBlock(&revision.header);
+        match (headers.get_str("KV-Operation"), headers.get_str("Nats-Marker-Reason")) {
+            (Some("DEL"), _) | (None, Some("Remove")) => Self::Del,
+            (Some("PURGE"), _) | (None, Some(_)) => Self::Purge,
+            _ => Self::Put,
+        }
+    }
+}
+
 impl Key {
     fn of(named: Named, newest: &Record) -> Self {
-        let headers = HeaderBlock(&newest.header);
-        let operation = match (headers.get_str("KV-Operation"), headers.get_str("Nats-Marker-Reason")) {
-            (Some("DEL"), _) | (None, Some("Remove")) => "DEL",
-            (Some("PURGE"), _) | (None, Some(_)) => "PURGE",
-            _ => "PUT",
-        };
         Self {
             key: named.name,
             revisions: named.messages,
-            operation,
+            operation: Operation::of(newest),
             message: Message::of(newest, PREVIEW_BYTES),
         }
     }

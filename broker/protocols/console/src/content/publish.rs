@@ -1,19 +1,24 @@
 //! `/publish`: stores one message in the stream that captures its subject.
 
+use std::sync::Arc;
+
 use axum::Json;
 use axum::body::Body;
+use axum::extract::State;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use http::StatusCode;
 use levee_gateway::{Client, Problem};
-use levee_protocol::subject::Subject;
+use levee_protocol::ids::StreamName;
+use levee_protocol::subject::{Subject, matches};
+use levee_protocol::topic::PartitionName;
 use levee_protocol::wire::headers::HeaderBuilder;
 use levee_router::local_client::RequestError;
 use levee_stream_handle::{Appended, Error, Message};
 use serde::{Deserialize, Serialize};
 
 use crate::access::Actor;
-use crate::console::{forbidden, no_response};
+use crate::console::{Console, forbidden, no_jetstream, no_response};
 use crate::input;
 
 const HEADERS_MAX: usize = 100;
@@ -24,6 +29,8 @@ const API_PREFIXES: [&str; 3] = ["$JS.", "$SYS.", "$LEVEE."];
 #[serde(deny_unknown_fields)]
 struct Draft {
     subject: String,
+    /// The stream that must capture the subject.
+    stream: Option<StreamName>,
     #[serde(default)]
     headers: Vec<(String, String)>,
     data: Option<String>,
@@ -38,7 +45,11 @@ pub(crate) struct Stored {
     duplicate: bool,
 }
 
-pub(crate) async fn post(actor: Actor, body: Body) -> Result<Json<Stored>, Problem> {
+pub(crate) async fn post(
+    State(console): State<Arc<Console>>,
+    actor: Actor,
+    body: Body,
+) -> Result<Json<Stored>, Problem> {
     // Base64 and JSON's escapes make the body larger than the message.
     let draft: Draft =
         input::json(body, actor.client.max_payload.saturating_mul(2).saturating_add(64 << 10)).await?;
@@ -51,12 +62,40 @@ pub(crate) async fn post(actor: Actor, body: Body) -> Result<Json<Stored>, Probl
             return Err(Problem::bad_request("a message has data or data_base64, not both"));
         }
     };
+    if let Some(stream) = &draft.stream {
+        require_capture(&console, &actor.client, stream, &draft.subject)?;
+    }
     let header = header_block(&draft.headers)?.into();
     actor.log(format_args!("publish {:?}", draft.subject));
     let ack =
         store(&actor.client, Message { subject: draft.subject.into(), header, payload: payload.into() })
             .await?;
     Ok(Json(Stored { stream: ack.stream().to_owned(), seq: ack.seq.0, duplicate: ack.duplicate }))
+}
+
+/// An expectation in a header would not do: the stream would store the header, and subscribers would get the refused message.
+fn require_capture(
+    console: &Console,
+    client: &Client,
+    stream: &StreamName,
+    subject: &str,
+) -> Result<(), Problem> {
+    client.require(subject)?;
+    let jetstream = console.monitor.jetstream.as_ref().ok_or_else(no_jetstream)?;
+    let whole = PartitionName::parse(stream.as_str()).map_or(stream.as_str(), |partition| partition.stream);
+    let is_captured = jetstream.nodes.meta().read(|meta| {
+        let partitioned = meta.partitioned(client.account(), whole).map(|found| &found.config);
+        let config = partitioned.or_else(|| Some(&meta.stream(client.account(), stream)?.config));
+        config.is_some_and(|config| {
+            config.subjects.iter().any(|own| matches(own.as_bytes(), subject.as_bytes()))
+        })
+    });
+    if is_captured {
+        return Ok(());
+    }
+    Err(Problem::bad_request(format_args!(
+        "the stream {stream} does not capture {subject:?}; nothing was published"
+    )))
 }
 
 fn header_block(headers: &[(String, String)]) -> Result<Vec<u8>, Problem> {

@@ -6,10 +6,8 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::State;
 use futures::future::join_all;
-use levee_gateway::{Problem, Source};
+use levee_gateway::Problem;
 use levee_protocol::api::ConsumerInfo;
-use levee_protocol::api::consumer_policy::{ConsumerDefaults, DEAD_LETTER};
-use levee_protocol::ids::AccountName;
 use levee_protocol::mirror::FetchRequest;
 use levee_protocol::time::Timestamp;
 use levee_protocol::topic::PartitionName;
@@ -17,8 +15,10 @@ use levee_reports::jsz;
 use levee_reports::view::{Losses, Stream, View, is_part};
 use serde::{Deserialize, Serialize};
 
+use super::census::{self, Counter};
+use super::dead_letters::{self, DeadLetters};
 use super::inventory::{self, Detail};
-use super::{Incomplete, Report, Scope, streams, workers};
+use super::{Incomplete, Report, Scope, workers};
 use crate::console::Console;
 use crate::input::{Listing, Paging, Params};
 
@@ -56,8 +56,7 @@ pub(crate) struct Consumer {
     lag_seconds: Option<f64>,
     oldest_unacked: Option<Position>,
     losses: Option<Losses>,
-    /// Where its dead letters are, if it has any and the viewer sees that stream.
-    dead_letter_stream: Option<String>,
+    dead_letters: Option<DeadLetters>,
     /// `None` if that is not known.
     has_worker: Option<bool>,
 }
@@ -111,11 +110,20 @@ pub(crate) async fn list(
     for (stream, consumer) in &items {
         documents.push(document(&console, &scope, view, stream, consumer));
     }
-    let (documents, presences) = tokio::join!(join_all(documents), workers::presences(&console, &items));
+    let count_dead_letters = async {
+        let (counter, mut counts) = (Counter::new(&console), Vec::new());
+        for (stream, consumer) in &items {
+            counts.push(dead_letters::of(&counter, &scope, view, stream, consumer).await);
+        }
+        counts
+    };
+    let (documents, presences, counts) =
+        tokio::join!(join_all(documents), workers::presences(&console, &items), count_dead_letters);
     let items = documents
         .into_iter()
         .zip(presences?)
-        .map(|(one, has_worker)| Consumer { has_worker, ..one })
+        .zip(counts)
+        .map(|((one, has_worker), dead_letters)| Consumer { dead_letters, has_worker, ..one })
         .collect();
     let is_unknown = |stream: &&Stream| {
         !stream.is_current && (stream.partition_of.is_none() || options.stream == stream.name)
@@ -180,37 +188,22 @@ async fn document(
     let oldest = found.iter().map(|(oldest, _)| *oldest).min_by_key(|oldest| oldest.time);
     let unacked = found.iter().filter(|(_, is_unacked)| *is_unacked).map(|(oldest, _)| *oldest);
     let age = oldest.map(|oldest| consumer.ts.since(oldest.time).to_std().as_secs_f64());
-    let losses = stream.extras.losses.get(&consumer.name).copied();
-    let dead_letter_stream = losses
-        .and_then(|_| dead_letter_stream(view, stream, consumer))
-        .filter(|name| scope.shows_stream(&stream.account, name));
     Consumer {
         info: jsz::Consumer { info: consumer.clone(), is_counted: lag.is_some() },
         account: stream.account.clone(),
         spanning: !stream.partitions.is_empty(),
         lag,
         lag_seconds: if lag == Some(0) { Some(0.0) } else { age },
-        losses,
-        dead_letter_stream,
+        losses: stream.extras.losses.get(&consumer.name).copied(),
+        dead_letters: None,
         has_worker: None,
         oldest_unacked: unacked.min_by_key(|oldest| oldest.time),
     }
 }
 
-fn dead_letter_stream(view: &View, stream: &Stream, consumer: &ConsumerInfo) -> Option<String> {
-    let defaults = stream.config.as_ref().and_then(ConsumerDefaults::of);
-    let config = consumer.config.as_ref()?.in_effect(defaults.as_ref());
-    let found = streams::capturing(view, &stream.account, config.metadata.get(DEAD_LETTER)?)?;
-    Some(found.name.clone())
-}
-
 /// The first message that is unacknowledged, or else undelivered.
 async fn oldest_message(console: &Console, stream: &Stream, consumer: &ConsumerInfo) -> Option<Position> {
-    let source = Source {
-        jetstream: Arc::clone(console.monitor.jetstream.as_ref()?),
-        account: AccountName::parse(&stream.account).ok()?,
-        stream: stream.name.clone(),
-    };
+    let source = census::source_of(console, stream)?;
     let filters: Vec<String> = consumer.config.as_ref()?.filters().map(str::to_owned).collect();
     let has_open = consumer.num_ack_pending > 0 || consumer.num_deferred > 0;
     let done = if has_open { &consumer.ack_floor } else { &consumer.delivered };

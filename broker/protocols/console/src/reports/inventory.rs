@@ -9,7 +9,6 @@ use std::time::Duration;
 use levee_gateway::Problem;
 use levee_monitor::Monitor;
 use levee_monitor::http::{MonitoringSource as _, StreamDetail};
-use levee_protocol::feed::gap;
 use levee_protocol::ids::AccountName;
 use levee_reports::view::{Key, Reports, Stream, View};
 use levee_runtime::clock;
@@ -17,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
+use super::rate::Sample;
 use super::{Query, Reach, ask_all, ask_peers, extras, problems};
 use crate::console::{Console, blocking};
 
@@ -24,21 +24,11 @@ use crate::console::{Console, blocking};
 const REUSE_FACTOR: u32 = 5;
 const REUSE_MIN: Duration = Duration::from_millis(500);
 const REUSE_MAX: Duration = Duration::from_secs(5);
-/// A rate is taken over at least a second, and not across a time without viewers.
-const RATE_SPAN: std::ops::Range<Duration> = Duration::from_secs(1)..Duration::from_secs(30);
 
 pub(super) struct Inventory {
     pub(super) view: View,
+    /// Of the last sequences.
     samples: BTreeMap<Key, Sample>,
-}
-
-/// A stream's last sequence at the time from which its next rate is taken.
-#[derive(Clone, Copy)]
-struct Sample {
-    last_seq: u64,
-    at: Instant,
-    /// Up to this sample.
-    rate: Option<f64>,
 }
 
 /// The inventories by reach and detail.
@@ -171,18 +161,5 @@ impl Inventory {
     pub(super) fn rate(&self, stream: &Stream) -> Option<f64> {
         let groups = self.view.partitions(stream).map(|(_, partition)| partition).chain([stream]);
         groups.filter_map(|group| self.samples.get(&group.key())?.rate).reduce(|sum, rate| sum + rate)
-    }
-}
-
-impl Sample {
-    fn after(before: Option<Self>, last_seq: u64, now: Instant) -> Self {
-        let Some(before) = before else { return Self { last_seq, at: now, rate: None } };
-        let (span, added) = (now - before.at, last_seq.saturating_sub(before.last_seq));
-        if span < RATE_SPAN.start {
-            return before;
-        }
-        let rate =
-            (span < RATE_SPAN.end && added < gap::WIDTH_MIN).then(|| added as f64 / span.as_secs_f64());
-        Self { last_seq, at: now, rate }
     }
 }

@@ -38,7 +38,9 @@ pub(super) fn local_links(monitor: &Monitor, selection: &Selection) -> Part<Link
     let search = Search::new(&selection.search);
     let is_wanted = |link: &leafz::Link| {
         selection.has_account(&link.account)
-            && [&link.name, &link.account, &link.ip].into_iter().any(|text| search.matches(text))
+            && (search.matches(&link.name)
+                || search.matches(&link.account)
+                || search.matches_address(&link.ip, link.port))
     };
     let links = monitor.leaves.views(false).into_iter().map(leaf_report).filter(is_wanted);
     let mut links: Vec<Link> = links.map(|link| Link { link, server: monitor.name.clone() }).collect();

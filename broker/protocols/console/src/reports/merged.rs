@@ -39,11 +39,8 @@ pub(super) struct Part<T> {
 impl<T: DeserializeOwned + Send + 'static> Part<T> {
     /// The parts of all servers within reach, joined in no particular order.
     pub(super) async fn of_all(console: &Console, reach: Reach, query: Query) -> Result<Self, Problem> {
-        ask_all(console, reach, query).await.map(Self::joined)
-    }
-
-    pub(super) fn joined(parts: Vec<Self>) -> Self {
+        let parts: Vec<Self> = ask_all(console, reach, query).await?;
         let total = parts.iter().map(|part| part.total).sum();
-        Self { total, first: parts.into_iter().flat_map(|part| part.first).collect() }
+        Ok(Self { total, first: parts.into_iter().flat_map(|part| part.first).collect() })
     }
 }

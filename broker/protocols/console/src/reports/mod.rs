@@ -3,9 +3,11 @@
 
 pub(crate) mod accounts;
 pub(crate) mod backup;
+mod census;
 pub(crate) mod clients;
 pub(crate) mod clusters;
 pub(crate) mod consumers;
+mod dead_letters;
 mod extras;
 pub(crate) mod history;
 mod inventory;
@@ -15,6 +17,7 @@ pub(crate) mod leaves;
 mod merged;
 pub(crate) mod overview;
 mod problems;
+mod rate;
 mod server;
 pub(crate) mod settings;
 mod stream_document;
@@ -43,6 +46,7 @@ use levee_reports::view::Stream;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::census::Censuses;
 use self::history::Recorder;
 pub(crate) use self::inventory::Inventories;
 use crate::access::{Actor, Viewer};
@@ -162,7 +166,7 @@ enum Query {
     Server,
     Problems,
     Streams(inventory::Selection),
-    Clients(merged::Selection),
+    Clients(clients::Wanted),
     Leaves(merged::Selection),
     Clusters(merged::Selection),
     Subscriptions(subscriptions::Connection, merged::Selection),
@@ -210,7 +214,9 @@ fn respond(monitor: &Monitor, recorder: &Recorder, query: &Query) -> Bytes {
         }
         Query::Problems => serde_json::to_vec(&monitor.problemz()),
         Query::Streams(selection) => serde_json::to_vec(&inventory::local_streams(monitor, *selection)),
-        Query::Clients(selection) => serde_json::to_vec(&clients::local_clients(monitor, selection)),
+        Query::Clients(wanted) => {
+            serde_json::to_vec(&clients::local_clients(monitor, &recorder.clients, wanted))
+        }
         Query::Leaves(selection) => serde_json::to_vec(&leaves::local_links(monitor, selection)),
         Query::Clusters(selection) => serde_json::to_vec(&clusters::local_clusters(monitor, selection)),
         Query::Subscriptions(connection, selection) => {

@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 
 use levee_protocol::api::site::Role;
-use levee_protocol::api::{ClusterInfo, StreamConfig, StreamSourceInfo, StreamState};
+use levee_protocol::api::{ClusterInfo, PeerInfo, StreamConfig, StreamSourceInfo, StreamState};
 use levee_protocol::topic::partition_name;
 use levee_reports::problemz::condition::Condition;
-use levee_reports::view::{Extras, Stream};
+use levee_reports::view::{Extras, Stream, View};
 use serde::Serialize;
 use serde_json::{Value, json};
 
+use super::census::Count;
 use super::inventory::Inventory;
 
 /// The table of partitions has the others.
@@ -32,6 +33,9 @@ pub(crate) struct StreamDocument {
     /// Only in the document of one stream.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     partitions: Vec<Status>,
+    /// Only in a list of key-value buckets.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) keys: Option<Count>,
 }
 
 /// What a stream and the rows of its partitions both have.
@@ -62,6 +66,7 @@ impl StreamDocument {
                 .filter(|_| !stream.partitions.is_empty())
                 .map(StreamConfig::partition_count),
             partitions: Vec::new(),
+            keys: None,
         }
     }
 
@@ -88,12 +93,26 @@ impl Status {
             index: None,
             name: stream.name.clone(),
             state: stream.state.clone(),
-            cluster: stream.cluster.clone(),
+            cluster: shown_cluster(stream, &inventory.view),
             rate: inventory.rate(stream),
             condition: stream.condition,
             problems: problems.chain(of_partitions.take(PARTITION_PROBLEMS_MAX)).collect(),
         }
     }
+}
+
+/// Without a leader, a report names only other replicas, and there may be no report at all. Adds the remaining servers.
+fn shown_cluster(stream: &Stream, view: &View) -> ClusterInfo {
+    let mut cluster = stream.cluster.clone();
+    if stream.partitions.is_empty() && stream.leader().is_none() {
+        let is_named = |name: &&String| stream.cluster.replicas.iter().any(|peer| peer.name == **name);
+        cluster.replicas.extend(stream.servers.iter().filter(|name| !is_named(name)).map(|name| PeerInfo {
+            name: name.clone(),
+            offline: view.servers.get(name) == Some(&false),
+            ..PeerInfo::default()
+        }));
+    }
+    cluster
 }
 
 /// Adds the roles that follow from the configuration, which is known even if no replica has reported.

@@ -14,11 +14,15 @@ use levee_reports::problemz::condition::Condition;
 use levee_reports::view::{Stream, View};
 use serde::Deserialize;
 
+use super::census::Counter;
 use super::inventory::{self, Detail, Inventory};
 use super::stream_document::StreamDocument;
 use super::{Report, Scope};
 use crate::console::Console;
 use crate::input::{Listing, Paging, Params};
+
+/// The dead-letter stream of a bus has this and the name of the bus.
+pub(super) const DEAD_PREFIX: &str = "DEAD_";
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -95,8 +99,15 @@ pub(crate) async fn list(
             .then_with(|| directed(one.name.cmp(&other.name)))
     });
     let Listing { total, items } = paging.page(streams);
-    let items = items.into_iter().map(|(_, stream)| StreamDocument::of(stream, &inventory)).collect();
-    Ok(Json(Report { scope: scope.reach(), listing: Listing { total, items } }))
+    let (counter, mut documents) = (Counter::new(&console), Vec::new());
+    for (_, stream) in items {
+        let mut document = StreamDocument::of(stream, &inventory);
+        if kind == Kind::Kv {
+            document.keys = counter.keys(stream).await;
+        }
+        documents.push(document);
+    }
+    Ok(Json(Report { scope: scope.reach(), listing: Listing { total, items: documents } }))
 }
 
 pub(crate) async fn get(
@@ -124,7 +135,7 @@ impl Kind {
             Self::Tiered => stream.extras.tier.is_some(),
             Self::Dead => {
                 let mut targets = dead_letters.iter().filter(|(account, _)| *account == stream.account);
-                stream.name.starts_with("DEAD_") || targets.any(|(_, target)| captures(stream, target))
+                stream.name.starts_with(DEAD_PREFIX) || targets.any(|(_, target)| captures(stream, target))
             }
         }
     }

@@ -15,8 +15,9 @@ use levee_monitor::http::MonitoringSource as _;
 use levee_protocol::api::ConsumerInfo;
 use levee_protocol::api::consumer_policy::TRIGGER_PREFIX;
 use levee_protocol::ids::AccountName;
-use levee_protocol::time::Nanos;
+use levee_protocol::time::{Nanos, Timestamp};
 use levee_reports::view::{Stream, is_part};
+use levee_router::WorkerView;
 use levee_router::table::Interest;
 use serde::{Deserialize, Serialize};
 
@@ -40,6 +41,9 @@ pub(super) struct Target {
     /// Both are empty for a pull consumer.
     deliver_subject: String,
     deliver_group: String,
+    /// A server of 0.7.0 does not send it.
+    #[serde(default)]
+    created: Timestamp,
 }
 
 #[derive(Deserialize, Serialize)]
@@ -125,7 +129,14 @@ impl Target {
             consumer: consumer.name.clone(),
             deliver_subject: config.map(|config| config.deliver_subject.clone()).unwrap_or_default(),
             deliver_group: config.map(|config| config.deliver_group.clone()).unwrap_or_default(),
+            created: consumer.created,
         }
+    }
+
+    /// A connection that has been idle for longer than the consumer exists has used an earlier one of its name.
+    fn has_worker(&self, view: &WorkerView<'_>, now: Timestamp) -> bool {
+        (view.account.as_str(), view.stream, view.consumer) == self.names()
+            && view.idle <= now.since(self.created).to_std()
     }
 
     fn names(&self) -> (&str, &str, &str) {
@@ -155,10 +166,10 @@ impl Target {
 /// Whether each pull consumer has a worker on this server.
 pub(super) fn local_presences(monitor: &Monitor, targets: &[Target]) -> Vec<bool> {
     let places: BTreeMap<_, usize> = targets.iter().enumerate().map(|(at, one)| (one.names(), at)).collect();
-    let mut presences = vec![false; targets.len()];
+    let (mut presences, now) = (vec![false; targets.len()], monitor.clock.now());
     monitor.sessions.router().services().visit_workers(&mut |view| {
         if let Some(at) = places.get(&(view.account.as_str(), view.stream, view.consumer)) {
-            presences[*at] = true;
+            presences[*at] |= targets[*at].has_worker(&view, now);
         }
     });
     presences
@@ -168,8 +179,9 @@ pub(super) fn local_presences(monitor: &Monitor, targets: &[Target]) -> Vec<bool
 pub(super) fn local_workers(monitor: &Monitor, target: &Target, selection: &Selection) -> Part<Worker> {
     let mut idle_times = BTreeMap::<u64, Option<Duration>>::new();
     if target.deliver_subject.is_empty() {
+        let now = monitor.clock.now();
         monitor.sessions.router().services().visit_workers(&mut |view| {
-            if (view.account.as_str(), view.stream, view.consumer) == target.names() {
+            if target.has_worker(&view, now) {
                 idle_times.insert(view.cid, Some(view.idle));
             }
         });

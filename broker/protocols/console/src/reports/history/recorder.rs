@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use super::Target;
 use super::series::{INTERVAL, Point, SPAN, Series};
 use crate::console::blocking;
+use crate::reports::clients;
 
 /// A round that adds more points than this makes the recorder skip rounds in proportion, which bounds its memory.
 const POINTS_PER_ROUND: usize = 2_000;
@@ -31,6 +32,7 @@ pub(crate) struct Recorder {
     server: Mutex<VecDeque<ServerPoint>>,
     /// By group, so that a stream that is created again starts afresh.
     streams: Mutex<HashMap<GroupId, StreamHistory>>,
+    pub(in crate::reports) clients: clients::Samples,
 }
 
 /// The counters of a server's report at one time.

@@ -1,7 +1,7 @@
 /** Typed requests. The types state what the server documents; they are not checked at run time. */
 
 import type { Params } from "../lib/router";
-import { decode } from "./http";
+import { decode, hasStatus } from "./http";
 import { sendInSession } from "./session";
 
 export interface List<Item> {
@@ -27,6 +27,31 @@ export async function post<T>(route: string, body: unknown, signal?: AbortSignal
 /** Sends a request to `$JS.API.<endpoint>` as the user. */
 export function jetstream<T>(endpoint: string, body?: unknown, signal?: AbortSignal): Promise<T> {
   return post<T>("jetstream", { endpoint, body }, signal);
+}
+
+/** Creates a stream. `what` names it in the error if it exists. */
+export async function createStream(config: { name: string }, what: string): Promise<void> {
+  const name = checkName("stream", config.name);
+  await requireAbsent(`STREAM.INFO.${name}`, what);
+  await jetstream(`STREAM.CREATE.${name}`, config);
+}
+
+export async function createConsumer(stream_name: string, name: string, config: object): Promise<void> {
+  const path = `${stream_name}.${checkName("consumer", name)}`;
+  await requireAbsent(`CONSUMER.INFO.${path}`, `The consumer ${name}`);
+  // The action keeps the request from updating a consumer that has been created meanwhile.
+  await jetstream(`CONSUMER.CREATE.${path}`, { stream_name, action: "create", config });
+}
+
+/** JetStream reports success for a creation if the same configuration exists. A user may be allowed to create only. */
+async function requireAbsent(infoEndpoint: string, what: string): Promise<void> {
+  try {
+    await jetstream(infoEndpoint);
+  } catch (error) {
+    if (hasStatus(error, 404) || hasStatus(error, 403)) return;
+    throw error;
+  }
+  throw new Error(`${what} already exists.`);
 }
 
 /** Finds one item of a list. A search also matches longer names, which can fill several pages. */

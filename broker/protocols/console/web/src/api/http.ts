@@ -13,6 +13,8 @@ export class ApiError extends Error {
   constructor(
     readonly status: number,
     message: string,
+    /** JetStream's, if that is the cause. */
+    readonly code?: number,
   ) {
     super(message);
   }
@@ -75,7 +77,7 @@ export async function send(
       : "The server cannot be reached.";
     throw new NetworkError(method === "GET" ? cause : `${cause} It may have received the request.`);
   }
-  if (!response.ok) throw new ApiError(response.status, detail(response, content));
+  if (!response.ok) throw refusal(response, content);
   onHeaders?.(response.headers);
   return content;
 }
@@ -84,8 +86,13 @@ export function decode(content: ArrayBuffer): unknown {
   return content.byteLength ? parseJson(new TextDecoder().decode(content)) : undefined;
 }
 
-function detail(response: Response, content: ArrayBuffer): string {
-  const problem = response.headers.get("Content-Type")?.includes("json") ? decode(content) : undefined;
-  if (isObject(problem) && typeof problem.detail === "string") return problem.detail;
-  return `The server responded with ${response.status} ${response.statusText}.`;
+function refusal({ headers, status, statusText }: Response, content: ArrayBuffer): ApiError {
+  const problem = headers.get("Content-Type")?.includes("json") ? decode(content) : undefined;
+  if (!isObject(problem) || typeof problem.detail !== "string")
+    return new ApiError(status, `The server responded with ${status} ${statusText}.`);
+  return new ApiError(
+    status,
+    problem.detail,
+    typeof problem.err_code === "number" ? problem.err_code : undefined,
+  );
 }

@@ -113,6 +113,7 @@ export interface PubAck {
   duplicate?: boolean;
 }
 
-export function publish(subject: string, headers: Header[], data: Bytes): Promise<PubAck> {
-  return post<PubAck>("publish", { subject, headers, data_base64: toBase64(data) });
+/** With `stream`, the server refuses a subject that this stream does not capture. */
+export function publish(subject: string, headers: Header[], data: Bytes, stream?: string): Promise<PubAck> {
+  return post<PubAck>("publish", { subject, stream, headers, data_base64: toBase64(data) });
 }

@@ -49,6 +49,12 @@ export interface Source {
   error?: { description: string };
 }
 
+/** A number, or only a bound if the server could not read all messages. */
+export interface Count {
+  count: number;
+  is_exact: boolean;
+}
+
 export interface Stream {
   account: string;
   name: string;
@@ -84,6 +90,8 @@ export interface Stream {
   /** Only a partitioned stream has these, and a list leaves out the partitions. */
   partition_count?: number;
   partitions?: Partition[];
+  /** Only in a list of key-value buckets. The bound is an upper one. */
+  keys?: Count;
 }
 
 export interface Partition extends Pick<
@@ -130,7 +138,8 @@ export interface Consumer {
   oldest_unacked: { seq: Int; time: string | null; partition?: number } | null;
   /** Since its leader's server started. Recent ones are listed as a problem. */
   losses?: { unread: Int; dead_letters: Int; is_recent: boolean } | null;
-  dead_letter_stream?: string | null;
+  /** Those that are stored now, and where, if the user sees that stream. The bound is a lower one. */
+  dead_letters?: (Count & { stream: string | null }) | null;
   /** Null if that is not known. */
   has_worker?: boolean | null;
 }

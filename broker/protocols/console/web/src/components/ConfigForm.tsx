@@ -24,10 +24,12 @@ export interface ConfigField<Config> {
   isWide?: boolean;
   /** It cannot change after the creation. */
   isFixed?: boolean;
+  /** Says what takes effect in its place, if anything does. It cannot be changed then. */
+  override?: (config: Config) => string | undefined;
 }
 
-/** The fields that the user has edited, with their texts, by label. */
-type Edits<Config> = ReadonlyMap<string, [ConfigField<Config>, string]>;
+/** The texts of the fields that the user has edited, by label. */
+type Edits = ReadonlyMap<string, string>;
 
 interface ConfigFormProps<Config> {
   /** What it configures, such as "stream". */
@@ -59,10 +61,11 @@ export function ConfigForm<Config extends object>({
   children,
 }: ConfigFormProps<Config>) {
   const [base, setBase] = useState(initial);
-  const [edits, setEdits] = useState<Edits<Config>>(new Map());
+  const [edits, setEdits] = useState<Edits>(new Map());
   const [json, setJson] = useState<string>();
   const [switchError, setSwitchError] = useState<string>();
-  const edited = () => (json === undefined ? applyEdits(base, edits) : parseConfig(json, fields));
+  const all = [...fields, ...optionFields];
+  const edited = () => (json === undefined ? applyEdits(base, edits, all) : parseConfig(json, fields));
   const isNew = name === undefined;
 
   const switchTo = (editor: "form" | "json") => {
@@ -76,14 +79,30 @@ export function ConfigForm<Config extends object>({
       setSwitchError(asError(error).message);
     }
   };
+  let draft: Config | undefined;
+  try {
+    draft = edited();
+  } catch {
+    // Invalid input is reported when it is submitted.
+  }
+  const warning = !isNew && draft && danger?.(initial, draft);
+  const submit = async () => {
+    const config = edited();
+    for (const { label, show, override } of all) {
+      const reason = show(config) !== show(initial) && override?.(config);
+      if (reason && !isNew) throw new Error(`A change of “${label}” would have no effect. ${reason}`);
+    }
+    return save(config);
+  };
   const control = (field: ConfigField<Config>) => {
     const { label, options, placeholder, hint, rows } = field;
+    const override = field.override?.(draft ?? base);
     const props = {
       label,
-      hint,
-      value: edits.get(label)?.[1] ?? field.show(base),
-      disabled: field.isFixed && !isNew,
-      onChange: (text: string) => setEdits((edits) => new Map(edits).set(label, [field, text])),
+      hint: override ?? hint,
+      value: edits.get(label) ?? field.show(base),
+      disabled: (field.isFixed === true && !isNew) || (override !== undefined && !edits.has(label)),
+      onChange: (text: string) => setEdits((edits) => new Map(edits).set(label, text)),
     };
     return options ? (
       <Select
@@ -95,19 +114,13 @@ export function ConfigForm<Config extends object>({
       <Input key={label} placeholder={placeholder} rows={rows} {...props} />
     );
   };
-  let warning;
-  try {
-    warning = !isNew && danger?.(initial, edited());
-  } catch {
-    // Invalid input is reported when it is submitted.
-  }
 
   return (
     <FormDialog
       title={isNew ? `Create ${kind}` : `Edit ${name}`}
       submit={isNew ? "Create" : "Save"}
       confirm={warning ? name : undefined}
-      action={() => save(edited())}
+      action={submit}
     >
       {children}
       <Segments
@@ -184,12 +197,12 @@ export function limitField<Config>(
   };
 }
 
-/** Changes only what was edited, so the settings that the form does not know stay as they are. */
-function applyEdits<Config>(config: Config, edits: Edits<Config>): Config {
-  return [...edits.values()].reduce(
-    (edited, [field, text]) => ({ ...edited, ...field.read(text, edited) }),
-    config,
-  );
+/** Changes only what was edited, so the settings that the form does not know stay as they are. A later field prevails. */
+function applyEdits<Config>(config: Config, edits: Edits, fields: ConfigField<Config>[]): Config {
+  return fields.reduce((edited, { label, read }) => {
+    const text = edits.get(label);
+    return text === undefined ? edited : { ...edited, ...read(text, edited) };
+  }, config);
 }
 
 /** Checks what the form relies on. The server checks the rest. */

@@ -1,4 +1,4 @@
-/** Limits as forms show and read them. Both directions are exact, and an empty field means no limit. */
+/** Limits, positions and subjects as forms show and read them. Limits are exact, and an empty field means none. */
 
 import { BYTE_UNITS } from "./format";
 import type { Int } from "./json";
@@ -56,4 +56,34 @@ export function readLimit(label: string, text: string, { units, example }: Quant
 
 export function readSequence(text: string): bigint | undefined {
   return /^\d{1,20}$/.test(text) && BigInt(text) <= UINT64_MAX ? BigInt(text) : undefined;
+}
+
+export const TIME_EXAMPLE = "local time such as 2026-01-31 14:00, or a span before now such as 2h";
+
+/** Returns RFC 3339. A time without a zone is local, as the pages show it. */
+export function readTime(text: string): string | undefined {
+  const [, day, clock = "00:00"] = /^(\d{4}-\d\d-\d\d)(?:[T ](\d.*))?$/.exec(text) ?? [];
+  if (day === undefined) return readTimeAgo(text);
+  const time = new Date(`${day}T${clock}`);
+  // A Date takes February 30 for a day of March.
+  if (Number.isNaN(time.getTime()) || !new Date(day).toISOString().startsWith(day)) return undefined;
+  // It also has only milliseconds, and the time of a message has nanoseconds.
+  return time.toISOString().replace("Z", `${/\.\d{3}(\d{1,6})/.exec(clock)?.[1] ?? ""}Z`);
+}
+
+function readTimeAgo(text: string): string | undefined {
+  try {
+    const nanos = readLimit("The span", text, DURATION);
+    return nanos === undefined ? undefined : new Date(Date.now() - Number(nanos / 1_000_000n)).toISOString();
+  } catch {
+    return undefined;
+  }
+}
+
+/** Subjects, separated by spaces or commas. A subject may contain a comma, so one that is `known` stays whole. */
+export function readSubjects(text: string, known: string[]): string[] {
+  return text
+    .split(/\s+/)
+    .flatMap((word) => (known.includes(word) ? word : word.split(",")))
+    .filter(Boolean);
 }

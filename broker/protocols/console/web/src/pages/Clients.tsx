@@ -1,4 +1,4 @@
-/** Client connections, the slow ones first, and the subscriptions of one. */
+/** Client connections, by default the slow ones first, and the subscriptions of one. */
 
 import { post } from "../api/client";
 import { useSession } from "../api/session";
@@ -12,9 +12,9 @@ import { ServerLink } from "../components/ServerLink";
 import { Empty } from "../components/States";
 import type { Column } from "../components/Table";
 import { Clipped, Text, Time } from "../components/Text";
-import { address, bytes, count, NONE, roundTrip } from "../lib/format";
+import { address, bytes, count, NONE, rate, roundTrip } from "../lib/format";
 import type { Int } from "../lib/json";
-import { href, useRoute } from "../lib/router";
+import { href, hrefWith, useRoute } from "../lib/router";
 
 export interface Client {
   server: string;
@@ -36,6 +36,9 @@ export interface Client {
   subscriptions: number;
   in_msgs: Int;
   out_msgs: Int;
+  /** Messages a second. They are missing until the server has two samples. */
+  in_rate?: number | null;
+  out_rate?: number | null;
 }
 
 interface Subscription {
@@ -49,6 +52,13 @@ const nameOf = ({ name, mqtt_client, cid }: Client) => mqtt_client ?? name ?? `c
 const addressOf = ({ ip, port }: Client) => address(ip, port);
 const linkOf = (client: Client) =>
   href(["clients", client.server_id, String(client.cid)], { name: nameOf(client) });
+
+const traffic = (perSecond: number | null | undefined, total: Int) => (
+  <>
+    <div>{rate(perSecond ?? undefined)}</div>
+    <small>{count(total)} in all</small>
+  </>
+);
 
 export const keyOf = ({ server_id, cid }: Client) => `${server_id} ${cid}`;
 
@@ -98,12 +108,25 @@ export function Clients({ path: [server_id, cid] }: { path: string[] }) {
 }
 
 function ClientList() {
+  const { user } = useRoute().params;
   return (
     <Page title="Clients">
       <div class="card">
         <header>
           <Search label="Search names, users and addresses" />
         </header>
+        {user !== undefined && (
+          <header>
+            <span>
+              Only those of the user{" "}
+              <b>
+                <Text value={user} />
+              </b>
+              .
+            </span>
+            <a href={hrefWith({ user: undefined, user_account: undefined, offset: undefined })}>Show all</a>
+          </header>
+        )}
         <ClientTable />
       </div>
     </Page>
@@ -113,13 +136,14 @@ function ClientList() {
 /** The clients of all servers, or of one. */
 export function ClientTable({ server }: { server?: string }) {
   const session = useSession();
+  const { user, user_account } = useRoute().params;
   const refusal = !session.may_disconnect && "This needs a user of the system account.";
   const columns: Column<Client>[] = [
-    CLIENT,
+    { ...CLIENT, sort: "name" },
     ...(server === undefined ? [SERVER] : []),
     ...accountColumn<Client>(session),
     USER,
-    { title: "Pending", kind: "number", cell: ({ pending_bytes }) => bytes(pending_bytes) },
+    { title: "Pending", kind: "number", sort: "-pending", cell: ({ pending_bytes }) => bytes(pending_bytes) },
     {
       title: "RTT",
       kind: "number",
@@ -129,11 +153,22 @@ export function ClientTable({ server }: { server?: string }) {
     {
       title: "Subscriptions",
       kind: "number",
+      sort: "-subscriptions",
       optional: true,
       cell: ({ subscriptions }) => count(subscriptions),
     },
-    { title: "Published", kind: "number", optional: true, cell: ({ in_msgs }) => count(in_msgs) },
-    { title: "Received", kind: "number", optional: true, cell: ({ out_msgs }) => count(out_msgs) },
+    {
+      title: "Published",
+      kind: "number",
+      sort: "-published",
+      cell: ({ in_rate, in_msgs }) => traffic(in_rate, in_msgs),
+    },
+    {
+      title: "Received",
+      kind: "number",
+      sort: "-received",
+      cell: ({ out_rate, out_msgs }) => traffic(out_rate, out_msgs),
+    },
     CONNECTED,
     {
       title: "Actions",
@@ -154,7 +189,8 @@ export function ClientTable({ server }: { server?: string }) {
     <PagedList
       label="Clients"
       route="clients"
-      params={{ server }}
+      params={{ server, user, account: user_account }}
+      defaultSort="-pending"
       columns={columns}
       rowKey={keyOf}
       empty={<Empty title="No clients are connected" />}

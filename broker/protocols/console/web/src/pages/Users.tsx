@@ -44,7 +44,7 @@ const ISSUERS = {
   auth_callout: "An auth callout service decides on further users, and on their permissions.",
 };
 
-const COLUMNS: Column<User>[] = [
+const columns = (account: string): Column<User>[] => [
   {
     title: "User",
     cell: ({ name, credential, is_default, connection_types }) => (
@@ -78,7 +78,8 @@ const COLUMNS: Column<User>[] = [
     title: "Links",
     kind: "actions",
     optional: true,
-    cell: ({ name }) => name !== null && <a href={href(["clients"], { q: name })}>Clients</a>,
+    cell: ({ name }) =>
+      name !== null && <a href={href(["clients"], { user: name, user_account: account })}>Clients</a>,
   },
 ];
 
@@ -117,7 +118,12 @@ function UserList({ account }: { account: string }) {
               )}
               {total > 0 ? (
                 <div class="users">
-                  <Table label="Users" columns={COLUMNS} rows={items} rowKey={({ name }) => name ?? ""} />
+                  <Table
+                    label="Users"
+                    columns={columns(account)}
+                    rows={items}
+                    rowKey={({ name }) => name ?? ""}
+                  />
                 </div>
               ) : (
                 <Empty title={search ? `Nothing matches “${search}”` : "No configured users"} />

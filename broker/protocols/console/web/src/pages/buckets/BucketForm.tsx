@@ -1,14 +1,16 @@
 /** Creating and editing a bucket, which is a stream with the layout that NATS clients expect. */
 
-import { jetstream } from "../../api/client";
+import { createStream, jetstream } from "../../api/client";
 import { useSession } from "../../api/session";
 import type { Stream, StreamConfig } from "../../api/streams";
 import { Action } from "../../components/Action";
 import { type ConfigField, ConfigForm, limitField } from "../../components/ConfigForm";
+import { FormDialog } from "../../components/Dialog";
 import { creation, useOptionFields } from "../../components/options";
 import { href, navigate } from "../../lib/router";
-import { COUNT, DURATION, readLimit } from "../../lib/units";
+import { COUNT, readLimit } from "../../lib/units";
 import {
+  ageField,
   dangerOf,
   DESCRIPTION,
   MAXIMUM_SIZE,
@@ -58,14 +60,7 @@ const HISTORY: Field = {
   },
 };
 
-const TTL: Field = {
-  ...limitField("TTL", "max_age", DURATION, 0),
-  read: (text, { duplicate_window = 0 }) => {
-    const max_age = readLimit("TTL", text, DURATION) ?? 0;
-    // The server refuses a duplicate window that is longer than the age.
-    return max_age > 0 && duplicate_window > max_age ? { max_age, duplicate_window: max_age } : { max_age };
-  },
-};
+const TTL = ageField("TTL");
 
 const FIELDS: Record<BucketKind, Field[]> = {
   kv: [nameField("kv"), DESCRIPTION, REPLICAS, STORAGE, HISTORY, TTL, MAXIMUM_SIZE],
@@ -86,7 +81,7 @@ export function BucketForm({ kind, current }: { kind: BucketKind; current?: Stre
     }
     if (!config.name.startsWith(prefix)) throw new Error(`The stream's name must start with ${prefix}.`);
     if (!/^[\w-]+$/.test(bucket)) throw new Error("A bucket's name consists of letters, digits, - and _.");
-    await jetstream(`STREAM.CREATE.${config.name}`, creation(config));
+    await createStream(creation(config), `The bucket ${bucket}`);
     navigate(href(["buckets", kind, bucket]));
     return `Created ${bucket}.`;
   };
@@ -113,6 +108,23 @@ export function BucketActions({ kind, stream }: { kind: BucketKind; stream: Stre
         Stream details
       </a>
       <Action dialog={<BucketForm kind={kind} current={stream.config} />}>Edit bucket</Action>
+      <Action dialog={<DeleteBucketDialog kind={kind} stream={stream.name} />}>Delete bucket</Action>
     </>
+  );
+}
+
+function DeleteBucketDialog({ kind, stream }: { kind: BucketKind; stream: string }) {
+  const bucket = stream.slice(PREFIXES[kind].length);
+  const remove = async () => {
+    await jetstream(`STREAM.DELETE.${stream}`);
+    navigate(href(["buckets"], { kind }));
+    return `Deleted ${bucket}.`;
+  };
+  return (
+    <FormDialog title={`Delete ${bucket}`} submit="Delete" confirm={bucket} action={remove}>
+      <p>
+        This permanently deletes the bucket and its {kind === "kv" ? "keys, with their history" : "objects"}.
+      </p>
+    </FormDialog>
   );
 }

@@ -29,7 +29,12 @@ const KV_COLUMNS: Column<Stream>[] = [
   {
     title: "Keys",
     kind: "number",
-    cell: ({ state }) => count(state ? (state.num_subjects ?? 0) : undefined),
+    cell: ({ keys }) =>
+      keys?.is_exact === false ? (
+        <span title="The count may include deleted keys.">≤ {count(keys.count)}</span>
+      ) : (
+        count(keys?.count)
+      ),
   },
   {
     title: "History",

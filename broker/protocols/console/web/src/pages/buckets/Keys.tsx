@@ -1,9 +1,9 @@
 /** The keys of a key-value bucket, and the history of the selected one. */
 
-import { hasMore, header, type Message, scan } from "../../api/messages";
+import type { Message } from "../../api/messages";
 import { Action } from "../../components/Action";
 import { Search } from "../../components/Field";
-import { Badge, Page } from "../../components/Page";
+import { Page } from "../../components/Page";
 import { PagedList } from "../../components/PagedList";
 import { Panel } from "../../components/Panel";
 import { Empty, Loaded } from "../../components/States";
@@ -13,10 +13,11 @@ import { count } from "../../lib/format";
 import { useQuery } from "../../lib/query";
 import { href, hrefWith, useRoute } from "../../lib/router";
 import { useMessage } from "../messages/MessagePanel";
-import { Payload, Preview } from "../messages/Payload";
+import { Payload } from "../messages/Payload";
 import { frozenReason, RoleNotice, useStream } from "../streams/role";
-import { BucketActions, HISTORY_MAX } from "./BucketForm";
-import { DeleteKeyDialog, keySubject, PutKeyDialog } from "./keyDialogs";
+import { BucketActions } from "./BucketForm";
+import { DeleteKeyDialog, PutKeyDialog } from "./keyDialogs";
+import { loadHistory, removal, Value } from "./revisions";
 
 const POLL_MS = 5_000;
 
@@ -80,32 +81,6 @@ export function Keys({ bucket }: { bucket: string }) {
       </div>
     </Page>
   );
-}
-
-/** How a revision removed its key, if it did. */
-function removal(message: Message): string | undefined {
-  const operation = header(message, "KV-Operation");
-  if (operation === "DEL") return "Deleted";
-  if (operation === "PURGE") return "Purged";
-  const marker = header(message, "Nats-Marker-Reason");
-  return marker && (marker === "MaxAge" ? "Expired" : "Deleted");
-}
-
-function Value({ message }: { message: Message }) {
-  const removed = removal(message);
-  return removed ? <Badge>{removed}</Badge> : <Preview message={message} />;
-}
-
-/** The newest first. */
-async function loadHistory(bucket: string, key: string, signal: AbortSignal): Promise<Message[]> {
-  const read = (subject: string) =>
-    scan({ stream: `KV_${bucket}`, subject, direction: "forward", limit: HISTORY_MAX }, signal);
-  let page = await read(keySubject(bucket, key));
-  // A mirror keeps the subjects of its origin's bucket.
-  if (page.messages.length === 0) page = await read(keySubject("*", key));
-  if (page.messages.length < HISTORY_MAX && hasMore(page))
-    throw new Error("The key's history could not be read in time.");
-  return page.messages.toReversed();
 }
 
 function KeyPanel({ bucket, name, frozen }: { bucket: string; name: string; frozen: string | false }) {

@@ -2,26 +2,65 @@
 
 import { useState } from "preact/hooks";
 
+import { ApiError } from "../../api/http";
 import { type Header, type Message, payload, publish } from "../../api/messages";
 import { FormDialog } from "../../components/Dialog";
 import { Input } from "../../components/Field";
-import { toHex } from "../../lib/bytes";
+import { Facts } from "../../components/Page";
+import { type Bytes, toHex } from "../../lib/bytes";
+import { refresh } from "../../lib/query";
 import { type Draft, draftBytes, EMPTY_DRAFT, PayloadInput } from "../messages/PayloadInput";
+import { keySubject, loadHistory, Value } from "./revisions";
 
-export function keySubject(bucket: string, key: string): string {
-  return `$KV.${bucket}.${key}`;
+const WRONG_LAST_SEQUENCE = 10071;
+
+/**
+ * Writes a key only if `seen` is still its latest revision. Otherwise `conflict` shows the newer one, which the next write
+ * replaces.
+ */
+function useWrite(bucket: string, key: string, seen: Message | undefined) {
+  const [newer, setNewer] = useState<Message | null>();
+  const write = async (value: Bytes) => {
+    const expected = newer === undefined ? seen?.seq : (newer?.seq ?? 0);
+    const condition: Header[] =
+      expected === undefined ? [] : [["Nats-Expected-Last-Subject-Sequence", String(expected)]];
+    try {
+      return await publish(keySubject(bucket, key), condition, value);
+    } catch (error) {
+      if (!(error instanceof ApiError && error.code === WRONG_LAST_SEQUENCE)) throw error;
+      const [latest = null] = await loadHistory(bucket, key);
+      setNewer(latest);
+      refresh();
+      throw new Error(
+        `${key} has changed since you opened it, so nothing was written. Submit again to overwrite that change.`,
+        { cause: error },
+      );
+    }
+  };
+  const conflict = newer !== undefined && (
+    <Facts
+      entries={
+        newer
+          ? [
+              ["Current revision", String(newer.seq)],
+              ["Current value", <Value key="value" message={newer} />],
+            ]
+          : [["Current value", "The key no longer exists."]]
+      }
+    />
+  );
+  return { write, conflict };
 }
 
 /** Edits the `latest` revision of the key `name`, or puts any key without them. */
 export function PutKeyDialog({ bucket, name, latest }: { bucket: string; name?: string; latest?: Message }) {
   const [key, setKey] = useState(name ?? "");
   const [draft, setDraft] = useState(latest ? draftOf(latest) : EMPTY_DRAFT);
+  const { write, conflict } = useWrite(bucket, key, latest);
   const put = async () => {
     if (!/^[-/=\w]+(\.[-/=\w]+)*$/.test(key))
       throw new Error("A key consists of letters, digits and - / _ =, with single dots between them.");
-    // An edit fails if another client has written the key since it was read.
-    const headers: Header[] = latest ? [["Nats-Expected-Last-Subject-Sequence", String(latest.seq)]] : [];
-    const { seq } = await publish(keySubject(bucket, key), headers, draftBytes(draft));
+    const { seq } = await write(draftBytes(draft));
     return `Stored ${key} as revision ${seq}.`;
   };
   return (
@@ -32,6 +71,7 @@ export function PutKeyDialog({ bucket, name, latest }: { bucket: string; name?: 
     >
       <Input label="Key" required disabled={name !== undefined} value={key} onChange={setKey} />
       <PayloadInput label="Value" draft={draft} onChange={setDraft} />
+      {conflict}
     </FormDialog>
   );
 }

@@ -12,8 +12,9 @@ import { HeldBack } from "../kafka/Transactions";
 import { ConsumerCharts } from "../streams/history";
 import { EditConsumerForm } from "./ConsumerForm";
 import { ConsumerSettings } from "./ConsumerSettings";
-import { DeleteDialog, PauseDialog, ResetDialog, ResumeDialog } from "./dialogs";
+import { DeleteDialog, PauseDialog, ResumeDialog } from "./dialogs";
 import { Lanes, useLanes, waitOf } from "./Lanes";
+import { ResetDialog } from "./ResetDialog";
 import { ConsumerStatus, OldestUnacked } from "./status";
 import { Workers } from "./Workers";
 

@@ -2,7 +2,7 @@
 
 import { useState } from "preact/hooks";
 
-import { checkName, jetstream } from "../../api/client";
+import { checkName, createConsumer, jetstream } from "../../api/client";
 import { type Consumer, type ConsumerConfig, storingStream, subjectsOf } from "../../api/streams";
 import {
   choiceField,
@@ -15,16 +15,17 @@ import { Input } from "../../components/Field";
 import { creation, lostProtection, revision, useOptionFields } from "../../components/options";
 import { PartitionSelect } from "../../components/PartitionSelect";
 import { href, navigate } from "../../lib/router";
-import { COUNT, DURATION, readSequence } from "../../lib/units";
+import { COUNT, DURATION, readSequence, readSubjects, readTime, TIME_EXAMPLE } from "../../lib/units";
 import { useStream } from "../streams/role";
 
 type Field = ConfigField<ConsumerConfig>;
 
 const NEW: ConsumerConfig = { durable_name: "", deliver_policy: "all", ack_policy: "explicit" };
+const DEFAULT_LIMIT = "levee.consumer.max_deliver";
 const POLICIES = ["all", "new", "last", "last_per_subject"];
 
 /** A consumer of all partitions can have no setting that needs one sequence. */
-const fields = (isSpanning: boolean): Field[] => [
+const fields = (isSpanning: boolean, defaultLimit: string | undefined): Field[] => [
   {
     label: "Name",
     isWide: true,
@@ -36,10 +37,10 @@ const fields = (isSpanning: boolean): Field[] => [
     label: "Subjects",
     isWide: true,
     placeholder: "all of the stream",
-    hint: "Filters, separated by spaces.",
+    hint: "Filters, separated by spaces or commas.",
     show: (config) => subjectsOf(config).join(" "),
-    read: (text) => {
-      const filters = text.split(/,?\s+/).filter(Boolean);
+    read: (text, config) => {
+      const filters = readSubjects(text, subjectsOf(config));
       const isOne = filters.length < 2;
       return { filter_subject: isOne ? filters[0] : undefined, filter_subjects: isOne ? undefined : filters };
     },
@@ -61,8 +62,20 @@ const fields = (isSpanning: boolean): Field[] => [
     }),
     isFixed: true,
   },
-  limitField("Ack wait", "ack_wait", DURATION, undefined, "30s"),
-  limitField("Maximum deliveries", "max_deliver", COUNT, -1),
+  {
+    ...limitField("Ack wait", "ack_wait", DURATION, undefined, "30s"),
+    override: ({ backoff }) =>
+      backoff ? "The consumer’s backoff overrides it. Change that in the JSON." : undefined,
+  },
+  {
+    ...limitField("Maximum deliveries", "max_deliver", COUNT, -1, defaultLimit),
+    hint:
+      defaultLimit && `Without a value, the stream’s option consumer.max_deliver sets it to ${defaultLimit}.`,
+    override: ({ metadata }) => {
+      const limit = metadata?.["levee.max_deliver"];
+      return limit && `The option “Delivery limit” overrides it with ${limit}.`;
+    },
+  },
   limitField("Maximum unacknowledged", "max_ack_pending", COUNT, undefined, "1000"),
 ];
 
@@ -70,17 +83,16 @@ function readStart(text: string): Partial<ConsumerConfig> {
   if (text === "" || POLICIES.includes(text)) return { deliver_policy: text || "all" };
   const seq = readSequence(text);
   if (seq) return { deliver_policy: "by_start_sequence", opt_start_seq: seq };
-  if (!/^\d{4}-\d\d-\d\d[T ]\d/.test(text) || Number.isNaN(Date.parse(text)))
-    throw new Error(
-      `Start at must be ${POLICIES.join(", ")}, a sequence, or a time such as 2026-01-31 14:00.`,
-    );
-  return { deliver_policy: "by_start_time", opt_start_time: new Date(text).toISOString() };
+  const time = readTime(text);
+  if (time) return { deliver_policy: "by_start_time", opt_start_time: time };
+  throw new Error(`Start at must be ${POLICIES.join(", ")}, a sequence, a ${TIME_EXAMPLE}.`);
 }
 
 export function CreateConsumerForm({ stream: given = "" }: { stream?: string }) {
   const [stream, setStream] = useState(given);
   const [partition, setPartition] = useState<string>();
-  const partitions = useStream(stream.trim())?.partition_count;
+  const details = useStream(stream.trim());
+  const partitions = details?.partition_count;
   const selectStream = (name: string) => {
     setStream(name);
     setPartition(undefined);
@@ -88,13 +100,8 @@ export function CreateConsumerForm({ stream: given = "" }: { stream?: string }) 
   const optionFields = useOptionFields<ConsumerConfig>("consumer");
   const create = async (config: ConsumerConfig) => {
     const stream_name = storingStream(checkName("stream", stream.trim()), partition);
-    const name = checkName("consumer", config.durable_name ?? config.name ?? "");
-    // The action keeps the request from updating an existing consumer of this name.
-    await jetstream(`CONSUMER.CREATE.${stream_name}.${name}`, {
-      stream_name,
-      action: "create",
-      config: creation(config),
-    });
+    const name = config.durable_name ?? config.name ?? "";
+    await createConsumer(stream_name, name, creation(config));
     navigate(href(["consumers", stream_name, name]));
     return `Created ${name}.`;
   };
@@ -102,7 +109,10 @@ export function CreateConsumerForm({ stream: given = "" }: { stream?: string }) 
     <ConfigForm
       kind="consumer"
       initial={NEW}
-      fields={fields(partitions !== undefined && partition === undefined)}
+      fields={fields(
+        partitions !== undefined && partition === undefined,
+        details?.config.metadata?.[DEFAULT_LIMIT],
+      )}
       optionFields={optionFields}
       note="This creates a durable pull consumer."
       save={create}
@@ -119,6 +129,8 @@ export function EditConsumerForm({
   consumer: Consumer;
 }) {
   const optionFields = useOptionFields<ConsumerConfig>("consumer");
+  const defaultLimit = useStream(stream_name)?.config.metadata?.[DEFAULT_LIMIT];
+  const takesDefaults = !!before.durable_name && before.ack_policy === "explicit";
   const update = async (after: ConsumerConfig) => {
     const latest = await jetstream<Consumer>(`CONSUMER.INFO.${stream_name}.${name}`);
     const config = revision(latest.config, before, after);
@@ -130,7 +142,7 @@ export function EditConsumerForm({
       kind="consumer"
       name={name}
       initial={before}
-      fields={fields(spanning)}
+      fields={fields(spanning, takesDefaults ? defaultLimit : undefined)}
       optionFields={optionFields}
       note="The consumer keeps its position."
       save={update}

@@ -1,17 +1,13 @@
-/** The actions on a consumer. */
+/** The actions on a consumer, apart from editing and resetting it. */
 
 import { useState } from "preact/hooks";
 
 import { jetstream } from "../../api/client";
-import { type Consumer, type ConsumerConfig, storingStream } from "../../api/streams";
+import type { Consumer } from "../../api/streams";
 import { FormDialog } from "../../components/Dialog";
 import { Input } from "../../components/Field";
-import { PartitionSelect } from "../../components/PartitionSelect";
-import { localTime } from "../../lib/format";
-import type { Int } from "../../lib/json";
 import { href, navigate } from "../../lib/router";
-import { DURATION, readLimit, readSequence } from "../../lib/units";
-import { useStream } from "../streams/role";
+import { DURATION, readLimit } from "../../lib/units";
 
 interface Props {
   consumer: Consumer;
@@ -50,59 +46,6 @@ export function ResumeDialog({ consumer: { stream_name, name } }: Props) {
       <p>The consumer continues where it was paused.</p>
     </FormDialog>
   );
-}
-
-/** With another deliver policy, the server resets a consumer only to its first unacknowledged message. */
-const MOVABLE_POLICIES = ["all", "by_start_sequence", "by_start_time"];
-
-export function ResetDialog({ consumer: { stream_name, name, config, spanning } }: Props) {
-  const [text, setText] = useState("");
-  const [partition, setPartition] = useState<string>();
-  const partitions = useStream(stream_name)?.partition_count;
-  const isMovable = MOVABLE_POLICIES.includes(config.deliver_policy ?? "all");
-  const isEverywhere = spanning && partition === undefined;
-  const takesSequence = isMovable && !isEverywhere;
-  const reset = async () => {
-    const given = takesSequence ? text.trim() : "";
-    const seq = readSequence(given);
-    if (given && !seq) throw new Error("The sequence must be a whole number of at least 1.");
-    const stream = storingStream(stream_name, partition);
-    const { reset_seq } = await jetstream<{ reset_seq: Int }>(`CONSUMER.RESET.${stream}.${name}`, { seq });
-    if (isEverywhere) return `Reset ${name} in all partitions.`;
-    return `Reset ${name} to message ${reset_seq}${spanning ? ` of ${stream}` : ""}.`;
-  };
-  return (
-    <FormDialog title={`Reset ${name}`} submit="Reset" confirm={name} action={reset}>
-      <p>
-        The consumer forgets its pending deliveries and continues from{" "}
-        {takesSequence
-          ? "the given message. An earlier one repeats messages, and a later one skips them."
-          : `its first unacknowledged message${isEverywhere ? " in each partition" : ""}.`}
-        {!isMovable &&
-          ` Its deliver policy, “${config.deliver_policy ?? ""}”, allows no reset to a sequence.`}
-      </p>
-      <PartitionSelect
-        count={partitions}
-        value={partition}
-        onChange={setPartition}
-        hint={isMovable ? "Select one to give a sequence, which is the offset plus one." : undefined}
-      />
-      {takesSequence && (
-        <Input
-          label="Next sequence"
-          placeholder="the first unacknowledged message"
-          hint={earliestReset(config)}
-          value={text}
-          onChange={setText}
-        />
-      )}
-    </FormDialog>
-  );
-}
-
-function earliestReset({ opt_start_seq, opt_start_time }: ConsumerConfig): string | undefined {
-  const start = opt_start_time === undefined ? opt_start_seq : localTime(opt_start_time);
-  return start ? `Not before the consumer’s start, ${start}.` : undefined;
 }
 
 export function DeleteDialog({ consumer: { stream_name, name } }: Props) {

@@ -13,32 +13,41 @@ import { deadLettersLink } from "./deadLetters";
 const BEHIND_SECONDS = 60;
 
 export function ConsumerStatus({ consumer }: { consumer: Consumer }) {
-  const { unread = 0, dead_letters = 0, is_recent } = consumer.losses ?? {};
-  const tone = is_recent ? "warn" : "neutral";
-  const link = deadLettersLink(useSession(), consumer);
-  const letters = plural(dead_letters, "dead letter");
+  const { unread = 0, is_recent } = consumer.losses ?? {};
   return (
     <>
       <Progress consumer={consumer} />{" "}
       {unread > 0 && (
-        <Badge tone={tone} title="A limit of the stream removed these messages before they were delivered.">
+        <Badge
+          tone={is_recent ? "warn" : "neutral"}
+          title="A limit of the stream removed these messages before they were delivered."
+        >
           {`${count(unread)} lost`}
         </Badge>
       )}{" "}
-      {dead_letters > 0 && (
-        <Badge tone={tone} title="The count includes dead letters that have been redriven since.">
-          {link ? <a href={link}>{letters}</a> : letters}
-        </Badge>
-      )}
+      <DeadLetterCount consumer={consumer} />
     </>
   );
 }
 
-function Progress({
-  consumer: { losses, paused, lag, lag_seconds, num_ack_pending, has_worker, config },
-}: {
-  consumer: Consumer;
-}) {
+function DeadLetterCount({ consumer }: { consumer: Consumer }) {
+  const link = deadLettersLink(useSession(), consumer);
+  if (!mayHaveDeadLetters(consumer)) return null;
+  const { count = 0, is_exact } = consumer.dead_letters ?? {};
+  if (count === 0)
+    return (
+      <Badge title="Their stream is out of reach, or too large to count here.">Dead letters unknown</Badge>
+    );
+  const text = `${is_exact ? "" : "At least "}${plural(count, "dead letter")}`;
+  return <Badge tone="warn">{link ? <a href={link}>{text}</a> : text}</Badge>;
+}
+
+function mayHaveDeadLetters({ dead_letters }: Consumer): boolean {
+  return !!dead_letters && (dead_letters.count > 0 || !dead_letters.is_exact);
+}
+
+function Progress({ consumer }: { consumer: Consumer }) {
+  const { losses, paused, lag, lag_seconds, num_ack_pending, has_worker, config } = consumer;
   const ackLimit = config.max_ack_pending ?? 0;
   if (lag === null) {
     return (
@@ -67,7 +76,7 @@ function Progress({
   }
   if ((lag_seconds ?? 0) >= BEHIND_SECONDS) return <Badge tone="warn">Behind</Badge>;
   if (lag > 0) return <Badge>Pending</Badge>;
-  return losses ? null : <Badge tone="good">Caught up</Badge>;
+  return losses?.unread || mayHaveDeadLetters(consumer) ? null : <Badge tone="good">Caught up</Badge>;
 }
 
 export function OldestUnacked({

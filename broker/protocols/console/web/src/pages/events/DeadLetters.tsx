@@ -1,49 +1,25 @@
-/** The dead letters of triggers and consumers, and redriving them. */
-
-import { useState } from "preact/hooks";
+/** The dead letters of triggers and consumers. */
 
 import { readRefusal } from "../../api/access";
-import { post } from "../../api/client";
 import { header, type Message, type Selection } from "../../api/messages";
 import { useSession } from "../../api/session";
 import { storingStream } from "../../api/streams";
 import { Action } from "../../components/Action";
-import { FormDialog } from "../../components/Dialog";
-import { Search, Select } from "../../components/Field";
+import { Search } from "../../components/Field";
 import { Card } from "../../components/Page";
 import { Empty, Loaded } from "../../components/States";
 import { StreamPicker } from "../../components/StreamPicker";
 import type { Column } from "../../components/Table";
 import { Clipped, Text, Time } from "../../components/Text";
 import { fromBase64, toText } from "../../lib/bytes";
-import { NONE, plural } from "../../lib/format";
-import type { Int } from "../../lib/json";
-import { refresh } from "../../lib/query";
+import { NONE } from "../../lib/format";
 import { href, hrefWith, useRoute } from "../../lib/router";
 import { MessageTable, PARTITION, SEQUENCE } from "../messages/MessageList";
 import { MessagePanel } from "../messages/MessagePanel";
 import { LeftOut, SlicePager, useSlice } from "../messages/paging";
+import { nameOf, RedriveDialog } from "./RedriveDialog";
 
 const POLL_MS = 5_000;
-
-const DESTINATIONS = {
-  failed_consumer: "The consumer that failed",
-  subject: "Every consumer of the subject",
-};
-const HINTS = {
-  failed_consumer:
-    "It gets the stored original again. Dead letters of work queues and connectors are published.",
-  subject:
-    "The message is published again, so consumers that have processed it get it a second time. A trigger gets its original instead.",
-};
-
-interface Outcome {
-  seq: Int;
-  outcome: "redriven" | "duplicate" | "skipped" | "failed";
-  reason?: string | null;
-  kept?: string;
-  published_to_bus?: true;
-}
 
 export function DeadLetters({ stream }: { stream: string | undefined }) {
   if (stream !== undefined) return <Letters stream={stream} />;
@@ -166,10 +142,6 @@ function LetterList({ selection }: { selection: Selection }) {
   );
 }
 
-function nameOf({ seq, partition }: Pick<Message, "seq" | "partition">): string {
-  return partition === undefined ? String(seq) : `${seq} of partition ${partition}`;
-}
-
 function reason(letter: Message): string {
   const code = header(letter, "ce-knativeerrorcode");
   const status = sinkError(letter) ?? (code && `status ${code}`);
@@ -185,43 +157,4 @@ function sinkError({ event }: Message): string | undefined {
   } catch {
     return undefined;
   }
-}
-
-function RedriveDialog({ stream, letters }: { stream: string; letters: Message[] }) {
-  const [to, setTo] = useState<keyof typeof DESTINATIONS>("failed_consumer");
-  const redrive = async () => {
-    const results = [];
-    for (const partition of new Set(letters.map(({ partition }) => partition))) {
-      const seqs = letters.filter((letter) => letter.partition === partition).map(({ seq }) => seq);
-      // The oldest first, which keeps their order.
-      const request = {
-        stream: storingStream(stream, partition),
-        to,
-        seqs: seqs.toSorted((a, b) => (a < b ? -1 : 1)),
-      };
-      const response = await post<{ results: Outcome[] }>("redrive", request);
-      results.push(...response.results.map((result) => ({ ...result, partition })));
-    }
-    const [left] = results.filter(({ outcome }) => outcome === "skipped" || outcome === "failed");
-    const moved = results.filter(({ outcome }) => outcome === "redriven" || outcome === "duplicate").length;
-    const kept = results.filter(({ kept }) => kept !== undefined).length;
-    const advice = ` Kept here: ${kept}. Another redrive deletes those that are recorded as finished.`;
-    const published = results.filter((result) => result.published_to_bus).length;
-    const warning = ` Published to the bus again, for its Kafka groups and subscribers too: ${published}.`;
-    const done = `Redrove ${plural(moved, "dead letter")}.${published > 0 ? warning : ""}${kept > 0 ? advice : ""}`;
-    if (!left) return done;
-    refresh();
-    throw new Error(
-      `${done} Not redriven: ${letters.length - moved}. Letter ${nameOf(left)}: ${left.reason ?? "no reason given"}`,
-    );
-  };
-  return (
-    <FormDialog title={`Redrive ${plural(letters.length, "dead letter")}`} submit="Redrive" action={redrive}>
-      <Select label="Send to" hint={HINTS[to]} options={DESTINATIONS} value={to} onChange={setTo} />
-      <p>
-        Each is then deleted here, unless its stream's limits could still remove the unfinished original. If
-        it fails again, it returns as a new dead letter.
-      </p>
-    </FormDialog>
-  );
 }

@@ -18,7 +18,7 @@ export function PublishDialog({ stream }: { stream: string }) {
   });
   const subjects = info.data?.config.subjects?.slice(0, 5).join(", ");
   const send = async () => {
-    const ack = await publish(subject.trim(), readHeaders(headers), draftBytes(draft));
+    const ack = await publish(subject.trim(), readHeaders(headers), draftBytes(draft), stream);
     return ack.duplicate
       ? `Not stored: it is a duplicate of message ${ack.seq} in ${ack.stream}.`
       : `Stored as message ${ack.seq} in ${ack.stream}.`;

@@ -3,7 +3,7 @@
 import { useState } from "preact/hooks";
 
 import { grantedAccount, writeRefusal } from "../../api/access";
-import { checkName, jetstream } from "../../api/client";
+import { createConsumer } from "../../api/client";
 import { login } from "../../api/login";
 import { type Session, useSession } from "../../api/session";
 import { Command } from "../../components/Code";
@@ -27,14 +27,13 @@ export function ReplayDialog({ stream, seq, subject: filter = "" }: Replay) {
   const curl = curlCommand(session, replay);
   const create = async () => {
     const config = {
-      durable_name: checkName("consumer", name),
+      durable_name: name,
       deliver_policy: "by_start_sequence",
       opt_start_seq: seq,
       ack_policy: "explicit",
       filter_subject: replay.subject,
     };
-    // The action keeps the request from updating an existing consumer of this name.
-    await jetstream(`CONSUMER.CREATE.${stream}.${name}`, { stream_name: stream, action: "create", config });
+    await createConsumer(stream, name, config);
     navigate(href(["consumers", stream, name]));
     return `Created the consumer ${name}, which starts at message ${seq}.`;
   };

@@ -50,9 +50,7 @@ export function ServerDetail({ name }: { name: string }) {
                 link={(tab) => href(["overview", "servers", name], { tab })}
               />
               {tab === "streams" ? (
-                <Card title="Streams with a replica here" actions={<Search label="Search streams" />}>
-                  <StreamTable server={name} />
-                </Card>
+                <ServerStreams name={name} />
               ) : tab === "clients" ? (
                 <Card title="Clients" actions={<Search label="Search clients" />}>
                   <ClientTable server={name} />
@@ -67,6 +65,14 @@ export function ServerDetail({ name }: { name: string }) {
         }
       </Loaded>
     </Page>
+  );
+}
+
+function ServerStreams({ name }: { name: string }) {
+  return (
+    <Card title="Streams with a replica here" actions={<Search label="Search streams" />}>
+      <StreamTable server={name} />
+    </Card>
   );
 }
 
@@ -102,6 +108,7 @@ function Summary({ name, report: { servers, problems, scope }, history }: Data &
               : "Only the system account sees the figures of another server."}
         </Notice>
       )}
+      {server && !server.online && <ServerStreams name={name} />}
     </>
   );
 }

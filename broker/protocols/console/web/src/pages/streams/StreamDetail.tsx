@@ -14,9 +14,10 @@ import { href, useRoute } from "../../lib/router";
 import { DeadLetterLinks } from "../consumers/deadLetters";
 import { HeldBack } from "../kafka/Transactions";
 import { Audit } from "./Audit";
-import { DeleteDialog, PurgeDialog, StepDownDialog } from "./dialogs";
+import { DeleteDialog, StepDownDialog } from "./dialogs";
 import { StreamCharts } from "./history";
 import { Partitions } from "./Partitions";
+import { PurgeDialog } from "./PurgeDialog";
 import { ReplicaTable } from "./Replicas";
 import { frozenReason, RoleBadge, RoleNotice } from "./role";
 import { FsyncBadge, StreamStatus } from "./status";
@@ -73,7 +74,9 @@ function Actions({ stream }: { stream: Stream }) {
         refusal={
           stream.partitions
             ? "Each partition has its own leader; open the partition."
-            : !cluster?.replicas?.length && "The stream has no other replica."
+            : !cluster?.leader
+              ? "The stream has no leader."
+              : !cluster.replicas?.length && "The stream has no other replica."
         }
         dialog={<StepDownDialog name={name} />}
       >

@@ -1,6 +1,6 @@
 /** Creating and editing a stream. The form of buckets shares its parts. */
 
-import { checkName, jetstream } from "../../api/client";
+import { createStream, jetstream } from "../../api/client";
 import { useSession } from "../../api/session";
 import type { StreamConfig } from "../../api/streams";
 import {
@@ -18,7 +18,7 @@ import {
   useOptionFields,
 } from "../../components/options";
 import { href, navigate } from "../../lib/router";
-import { COUNT, DURATION, SIZE } from "../../lib/units";
+import { COUNT, DURATION, readLimit, readSubjects, SIZE } from "../../lib/units";
 
 type Field = ConfigField<StreamConfig>;
 
@@ -40,6 +40,17 @@ export const STORAGE: Field = {
 };
 export const MAXIMUM_SIZE: Field = limitField("Maximum size", "max_bytes", SIZE, -1);
 
+export function ageField(label: string): Field {
+  return {
+    ...limitField(label, "max_age", DURATION, 0),
+    read: (text, { duplicate_window = 0 }) => {
+      const max_age = readLimit(label, text, DURATION) ?? 0;
+      // The server refuses a duplicate window that is longer than the age.
+      return max_age > 0 && duplicate_window > max_age ? { max_age, duplicate_window: max_age } : { max_age };
+    },
+  };
+}
+
 const FIELDS: Field[] = [
   {
     label: "Name",
@@ -52,20 +63,23 @@ const FIELDS: Field[] = [
     label: "Subjects",
     isWide: true,
     placeholder: "orders.>",
-    hint: "Separated by spaces. The wildcards * and > are allowed.",
+    hint: "Separated by spaces or commas. The wildcards * and > are allowed.",
     show: ({ subjects = [] }) => subjects.join(" "),
-    read: (text) => ({ subjects: text.split(/,?\s+/).filter(Boolean) }),
+    read: (text, { subjects = [] }) => ({ subjects: readSubjects(text, subjects) }),
   },
   DESCRIPTION,
   REPLICAS,
   STORAGE,
   choiceField("Retention", "retention", { limits: "Limits", interest: "Interest", workqueue: "Work queue" }),
-  limitField("Maximum age", "max_age", DURATION, 0),
+  ageField("Maximum age"),
   MAXIMUM_SIZE,
   limitField("Maximum messages", "max_msgs", COUNT, -1),
   limitField("Maximum per subject", "max_msgs_per_subject", COUNT, -1),
   choiceField("At a limit", "discard", { old: "Discard old", new: "Refuse new" }),
-  limitField("Duplicate window", "duplicate_window", DURATION, 0, "2m"),
+  {
+    ...limitField("Duplicate window", "duplicate_window", DURATION, 0, "2m"),
+    hint: "A lower maximum age shortens it.",
+  },
 ];
 
 /** Edits `current`, or creates a stream without it. */
@@ -81,7 +95,7 @@ export function StreamForm({ current }: { current?: StreamConfig }) {
       await updateStream(current, config);
       return `Saved ${current.name}.`;
     }
-    await jetstream(`STREAM.CREATE.${checkName("stream", config.name)}`, creation(config));
+    await createStream(creation(config), `The stream ${config.name}`);
     navigate(href(["streams", config.name]));
     return `Created ${config.name}.`;
   };
