@@ -19,11 +19,12 @@ class NKey:
         raw = bytes([(ord(kind) - ord("A")) << 3]) + der[-32:]
         self.public = base64.b32encode(raw + struct.pack("<H", binascii.crc_hqx(raw, 0))).decode()
 
-    def issue(self, subject, **nats):
+    def issue(self, subject, claims=None, **nats):
         def encode(part):
             return base64.urlsafe_b64encode(part).decode().rstrip("=")
 
-        claims = {"iat": 1, "iss": self.public, "sub": subject.public, "nats": {"version": 2, **nats}}
+        standard = {"iat": 1, "iss": self.public, "sub": subject.public, "nats": {"version": 2, **nats}}
+        claims = standard | (claims or {})
         parts, signed = ({"typ": "JWT", "alg": "ed25519-nkey"}, claims), self.file.with_suffix(".jwt")
         signed.write_text(".".join(encode(json.dumps(part).encode()) for part in parts))
         signature = check_output(
