@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use levee_backup::verify::Which;
-use levee_backup::{Cluster, create, prune, restore, verify};
+use levee_backup::{Cluster, Error, create, prune, restore, verify};
 use levee_protocol::api::duration_text::parse_with_days;
 use levee_protocol::time::Timestamp;
 use serde::Serialize;
@@ -19,11 +19,13 @@ use crate::progress::{Progress, Unit, Visibility};
 use crate::table;
 
 const URL_VARIABLE: &str = "LEVEE_BACKUP_URL";
+/// As for the arguments that clap refuses.
+const EXIT_INVALID: u8 = 2;
 
 /// Back up streams, consumers and gateway resources to S3 or a directory, and restore them.
 #[derive(Debug, clap::Subcommand)]
 #[command(
-    after_help = "Exit status: 0 success, 1 the command failed, 2 wrong usage, 3 something was left out or is damaged."
+    after_help = "Exit status: 0 success, 1 the command failed, 2 wrong usage or invalid input, 3 something was left out or can not be read."
 )]
 pub(crate) enum Backup {
     Create(Create),
@@ -200,12 +202,19 @@ struct Bar {
 impl Backup {
     pub(crate) fn run(self) -> ExitCode {
         crate::run_with_exit_code("backup", async {
-            match self {
+            let result = match self {
                 Self::Create(create) => Box::pin(create.run()).await,
                 Self::List(list) => Box::pin(list.run()).await,
                 Self::Verify(verify) => Box::pin(verify.run()).await,
                 Self::Prune(prune) => Box::pin(prune.run()).await,
                 Self::Restore(restore) => Box::pin(restore.run()).await,
+            };
+            match result {
+                Err(error) if matches!(error.downcast_ref(), Some(Error::Invalid(_))) => {
+                    eprintln!("levee backup: {}", crate::describe(&error));
+                    Ok(ExitCode::from(EXIT_INVALID))
+                }
+                result => result,
             }
         })
     }

@@ -296,7 +296,7 @@ async fn what_it_cannot_bring_back_is_reported() -> Result<()> {
     overflow_log(&client).await?;
     backups.fails(MERGE, PROBLEMS, "the stream has no record").await?;
     backups.fails("restore --merge --stream M", PROBLEMS, "it is a mirror").await?;
-    backups.fails(&format!("{MERGE} --subject S..a"), 1, "not a valid filter").await?;
+    backups.fails(&format!("{MERGE} --subject S..a"), 2, "not a valid filter").await?;
     backups.fails("restore --merge", 2, "--stream").await?;
     backups.fails(&format!("{MERGE} --overwrite"), 2, "cannot be used with").await?;
 

@@ -25,7 +25,7 @@ async fn a_wrong_key_and_each_damaged_object_are_named() -> Result<()> {
         backups.fails(words, 1, "wrong key").await?;
     }
     backups.key = "short";
-    backups.fails("create", 1, "at least 32").await?;
+    backups.fails("create", 2, "at least 32").await?;
     backups.key = KEY;
     for name in backups.below("parts/")?.into_keys().chain(backups.below("backups/")?.into_keys()) {
         backups.flip(&name)?;

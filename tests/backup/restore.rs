@@ -267,7 +267,7 @@ async fn a_restore_that_cannot_work_deletes_nothing() -> Result<()> {
     publish(&client, "OTHER.a", "1", "kept").await?;
 
     backups.fails("restore --overwrite --replicas 3", PROBLEMS, "could not be created again").await?;
-    backups.fails("restore --overwrite --stream S --as S", 1, "another name").await?;
+    backups.fails("restore --overwrite --stream S --as S", 2, "another name").await?;
     create(&client, "MIRROR", json!({ "mirror": { "name": "S" } })).await?;
     holds(&client, "MIRROR", 2).await?;
     backups.fails("restore --overwrite", PROBLEMS, "its mirror MIRROR is at sequence 2").await?;

@@ -44,6 +44,9 @@ pub enum Error {
     /// The server refused a subject.
     #[error("the user lacks a permission for {0}")]
     Denied(String),
+    /// The command's arguments or settings are invalid, whatever the state of the cluster and the repository.
+    #[error("{0}")]
+    Invalid(String),
     /// The command does not do what was asked, for this reason.
     #[error("{0}")]
     Refused(String),

@@ -35,7 +35,7 @@ impl Key {
     pub fn new(secret: &[u8]) -> Result<Self, Error> {
         let secret = secret.trim_ascii();
         if secret.len() < SECRET_BYTES_MIN {
-            return Err(Error::Refused(format!(
+            return Err(Error::Invalid(format!(
                 "the key must have at least {SECRET_BYTES_MIN} random characters; make one with `openssl rand -hex 32`"
             )));
         }

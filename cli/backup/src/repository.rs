@@ -61,7 +61,7 @@ impl Repository {
         key: Key,
         bytes_per_second: Option<NonZeroU64>,
     ) -> Result<Self, Error> {
-        let files = Files::open(settings).map_err(|error| Error::Refused(error.to_string()))?;
+        let files = Files::open(settings).map_err(|error| Error::Invalid(error.to_string()))?;
         Self::with_files(files, settings.location.to_string(), key, bytes_per_second).await
     }
 

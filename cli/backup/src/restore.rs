@@ -271,11 +271,14 @@ impl Run<'_> {
         if !options.streams.is_empty() && accounts.len() > 1 {
             return refuse("several accounts have such streams; choose one with --account".to_owned());
         }
+        let invalid = |why: String| Err(Error::Invalid(why));
         match options.rename.as_deref().map(StreamName::parse) {
-            Some(Err(error)) => refuse(format!("--as: {error}")),
-            Some(Ok(_)) if options.streams.len() != 1 => refuse("--as needs exactly one --stream".to_owned()),
+            Some(Err(error)) => invalid(format!("--as: {error}")),
+            Some(Ok(_)) if options.streams.len() != 1 => {
+                invalid("--as needs exactly one --stream".to_owned())
+            }
             Some(Ok(_)) if options.rename.as_ref() == options.streams.first() => {
-                refuse("--as needs another name than the stream's own".to_owned())
+                invalid("--as needs another name than the stream's own".to_owned())
             }
             _ => Ok(accounts.into_iter().collect()),
         }

@@ -6,8 +6,8 @@ use std::num::NonZeroU64;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::PathBuf;
 
-use anyhow::{Context as _, ensure};
-use levee_backup::{Credentials, Key, Location, Repository, Settings};
+use anyhow::Context as _;
+use levee_backup::{Credentials, Error, Key, Location, Repository, Settings};
 
 const HEADING: &str = "Backup store";
 const KEY_VARIABLE: &str = "LEVEE_BACKUP_KEY";
@@ -54,30 +54,37 @@ impl Store {
         self.open(url).await
     }
 
-    fn key(&self) -> anyhow::Result<Key> {
+    fn key(&self) -> Result<Key, Error> {
         let Some(path) = &self.key_file else {
-            let secret = std::env::var_os(KEY_VARIABLE).with_context(|| {
-                format!("backups need a key: make one with `openssl rand -hex 32`, and give it with --key-file or in {KEY_VARIABLE}")
+            let secret = std::env::var_os(KEY_VARIABLE).ok_or_else(|| {
+                Error::Invalid(format!(
+                    "backups need a key: make one with `openssl rand -hex 32`, and give it with --key-file or in {KEY_VARIABLE}"
+                ))
             })?;
-            return Ok(Key::new(secret.as_encoded_bytes())?);
+            return Key::new(secret.as_encoded_bytes());
         };
         let mut secret = Vec::new();
         let read =
             File::open(path).and_then(|file| file.take(KEY_BYTES_MAX as u64 + 1).read_to_end(&mut secret));
-        read.with_context(|| format!("key file {}", path.display()))?;
-        ensure!(
-            secret.len() <= KEY_BYTES_MAX,
-            "key file {} has more than {KEY_BYTES_MAX} bytes",
-            path.display()
-        );
-        Ok(Key::new(&secret)?)
+        read.map_err(|error| Error::Invalid(format!("key file {}: {error}", path.display())))?;
+        if secret.len() > KEY_BYTES_MAX {
+            return Err(Error::Invalid(format!(
+                "key file {} has more than {KEY_BYTES_MAX} bytes",
+                path.display()
+            )));
+        }
+        Key::new(&secret)
     }
 }
 
-fn location(url: &str) -> anyhow::Result<Location> {
-    let location =
-        if url.contains("://") { url.parse()? } else { Location::Directory(std::path::absolute(url)?) };
-    Ok(location)
+fn location(url: &str) -> Result<Location, Error> {
+    if url.contains("://") {
+        url.parse::<Location>().map_err(|error| Error::Invalid(error.to_string()))
+    } else {
+        std::path::absolute(url)
+            .map(Location::Directory)
+            .map_err(|error| Error::Invalid(format!("the URL of the backups: {error}")))
+    }
 }
 
 fn bandwidth(text: &str) -> Result<NonZeroU64, &'static str> {

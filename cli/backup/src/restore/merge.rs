@@ -43,12 +43,11 @@ struct Merge {
 impl Run<'_> {
     pub(super) async fn merge(&self) -> Result<Report, Error> {
         let (options, accounts) = (self.options, self.accounts()?);
-        let refuse = |why: String| Err(Error::Refused(why));
         let ([account], false) = (&accounts[..], options.streams.is_empty()) else {
-            return refuse("--merge needs --stream".to_owned());
+            return Err(Error::Invalid("--merge needs --stream".to_owned()));
         };
         if let Some(filter) = options.subjects.iter().find(|filter| Filter::parse(filter.as_str()).is_err()) {
-            return refuse(format!("--subject {filter:?} is not a valid filter"));
+            return Err(Error::Invalid(format!("--subject {filter:?} is not a valid filter")));
         }
         let mut report =
             Report { backup: self.point.first().id(), name_tags: self.name_tags(), ..Report::default() };
