@@ -61,7 +61,7 @@ pub(crate) struct Create {
     target: Target,
 }
 
-/// List the backups at a URL.
+/// List the backups at a URL, and mark those that need a part which is archived or was found damaged.
 #[derive(Debug, clap::Args)]
 pub(crate) struct List {
     #[command(flatten)]
@@ -242,7 +242,7 @@ impl List {
     async fn run(self) -> anyhow::Result<ExitCode> {
         let Source { from, store } = &self.source;
         let listing = report::Listing::of(store.open(from).await?.list().await?);
-        conclude(store, &listing, &listing.text(), listing.unreadable.is_empty())
+        conclude(store, &listing, &listing.text(), listing.is_good())
     }
 }
 
@@ -261,7 +261,12 @@ impl Prune {
         let Self { keep_last, keep_within, remove, dry_run, source: Source { from, store } } = self;
         let options = prune::Options { keep_last, keep_within, remove, dry_run };
         let pruned = prune::run(&store.open(&from).await?, &options).await?;
-        conclude(&store, &pruned, &report::pruned(&pruned, dry_run), pruned.damage.is_none())
+        conclude(
+            &store,
+            &pruned,
+            &report::pruned(&pruned, dry_run),
+            pruned.damage.is_none() && pruned.left.is_empty(),
+        )
     }
 }
 

@@ -17,7 +17,7 @@ use crate::fixture::{Backups, PROBLEMS, Ran, create, fill, holds, now, publish, 
 const SERVICE: &str = include_str!("../../deploy/debian/levee-backup.service");
 
 /// Adds a mebibyte to a stream and makes a backup. Returns the segment that has those 16 messages.
-async fn add_segment(client: &Client, backups: &Backups, subject: &str) -> Result<String> {
+pub(crate) async fn add_segment(client: &Client, backups: &Backups, subject: &str) -> Result<String> {
     let before = backups.below("parts/")?;
     fill(client, subject, 1).await?;
     backups.create().await?;
@@ -26,7 +26,7 @@ async fn add_segment(client: &Client, backups: &Backups, subject: &str) -> Resul
 }
 
 /// Runs the command of the timer's service, which keeps only what the rules always keep, and returns its exit code.
-async fn timer(backups: &Backups) -> Result<Option<i32>> {
+pub(crate) async fn timer(backups: &Backups) -> Result<Option<i32>> {
     let (_, rest) = SERVICE.split_once("ExecStart=/bin/sh -c '").context("no command")?;
     let script = rest.split('\'').next().unwrap_or_default().replace("\\\n", " ").replace("$$", "$");
     let mut command = Command::new("/bin/sh");
@@ -36,13 +36,13 @@ async fn timer(backups: &Backups) -> Result<Option<i32>> {
     Ok(Ran::of(backups.start(&mut command)?).await?.code)
 }
 
-async fn ids(backups: &Backups) -> Result<Vec<String>> {
-    let listed = backups.ok("list").await?;
+pub(crate) async fn ids(backups: &Backups) -> Result<Vec<String>> {
+    let listed = backups.run("list").await?.json;
     let ids = listed["backups"].as_array().into_iter().flatten().filter_map(|one| one["id"].as_str());
     Ok(ids.map(str::to_owned).collect())
 }
 
-async fn reports_damage(cluster: &Cluster) -> Result<bool> {
+pub(crate) async fn reports_damage(cluster: &Cluster) -> Result<bool> {
     Ok(cluster.node(0).monitoring("/problemz").await?.to_string().contains("backup_damaged"))
 }
 

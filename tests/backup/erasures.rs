@@ -5,6 +5,7 @@ use std::process::Stdio;
 use anyhow::{Context as _, Result, ensure};
 use async_nats::Client;
 use levee_tests::program::Program;
+use levee_tests::tier::{Class, ObjectStore};
 use serde_json::{Value, json};
 use tokio::process::Command;
 
@@ -227,5 +228,30 @@ async fn the_chunks_of_an_erased_objects_earlier_version_stay_out() -> Result<()
 
     holds(&client, "OBJ_o", 2).await?;
     assert_eq!(bodies(&client, "OBJ_o").await?[0], "stays");
+    Ok(())
+}
+
+#[tokio::test]
+async fn archived_objects_neither_bring_erased_messages_back_nor_keep_their_bytes() -> Result<()> {
+    let (cluster, client, _) = single().await?;
+    let backups = Backups::new(ObjectStore::imitation()?, &cluster);
+    create(&client, "S", json!({})).await?;
+    store(&client, "a1 b1").await?;
+    let (first, parts) = (backup(&backups).await?, backups.below("parts/")?);
+    parts.keys().try_for_each(|name| backups.store.set_class(name, Class::Archived))?;
+    erase(&backups, "S.a").await?;
+    backup(&backups).await?;
+    parts.keys().try_for_each(|name| backups.store.set_class(name, Class::Restored))?;
+    stream(&client, "DELETE", "S", Value::Null).await?;
+
+    backups.store.set_class("erasures", Class::Archived)?;
+    backups.fails(&format!("restore --backup {first}"), 1, "erasures").await?;
+    backups.store.set_class("erasures", Class::Restored)?;
+    backups.ok(&format!("restore --backup {first}")).await?;
+    assert_eq!(words(&client).await?, "b1");
+
+    parts.keys().try_for_each(|name| backups.store.set_class(name, Class::Archived))?;
+    backups.ok("prune --keep-last 1").await?;
+    ensure!(backups.below("parts/")?.keys().all(|name| !parts.contains_key(name)));
     Ok(())
 }

@@ -14,6 +14,7 @@ mod readers;
 mod removals;
 mod repository;
 mod restore;
+mod retention;
 mod running;
 mod stores;
 mod sweeps;

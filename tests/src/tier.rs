@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use anyhow::{Context as _, Result, bail};
 
 use self::imitation::Imitation;
-pub use self::imitation::{Request, object_lock, s3_error};
+pub use self::imitation::{Class, Request, object_lock, s3_error};
 use self::proxy::{Mode, Proxy};
 use self::seaweedfs::SeaweedFs;
 pub use self::seaweedfs::{ACCESS_KEY_ID, SECRET_ACCESS_KEY};
@@ -134,9 +134,30 @@ impl ObjectStore {
         &self,
         respond: impl Fn(&Request<'_>) -> Option<(u16, String)> + Send + 'static,
     ) -> Result<()> {
-        let Kind::Imitation(imitation) = &self.0 else { bail!("only an imitation intercepts requests") };
-        imitation.state().interceptor = Some(Box::new(respond));
+        self.imitated()?.state().interceptor = Some(Box::new(respond));
         Ok(())
+    }
+
+    /// Moves an object to another class, as a lifecycle rule or an operator does.
+    ///
+    /// # Errors
+    /// When this is no [imitation](Self::imitation), or it has no such object.
+    pub fn set_class(&self, name: &str, class: Class) -> Result<()> {
+        self.imitated()?.state().set_class(name, class)
+    }
+
+    /// Makes the objects that are stored from now on have these headers when they are read, as the settings of a bucket do.
+    ///
+    /// # Errors
+    /// When this is no [imitation](Self::imitation).
+    pub fn set_headers(&self, lines: &[&str]) -> Result<()> {
+        self.imitated()?.state().headers = lines.iter().flat_map(|line| [*line, "\r\n"]).collect();
+        Ok(())
+    }
+
+    fn imitated(&self) -> Result<&Imitation> {
+        let Kind::Imitation(imitation) = &self.0 else { bail!("only an imitation can do that") };
+        Ok(imitation)
     }
 
     fn set(&self, mode: Mode) -> Result<()> {

@@ -1,9 +1,11 @@
 //! `levee backup create`.
 
 mod capture;
+mod reading;
 mod scrub;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::iter::once;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
@@ -15,12 +17,13 @@ use levee_protocol::topic::partition_name;
 use parking_lot::Mutex;
 
 use self::capture::Capture;
+use self::reading::Checks;
 use crate::cluster::Api;
 use crate::damage::{self, Findings};
 use crate::flow::{Flow, Node};
 use crate::format::{
-    AccountEntry, BACKUPS, Checkpoint, Erasures, List, Manifest, OF_RESOURCES, PROGRESS, Part, Segment,
-    StreamEntry, StreamIndex, family_name,
+    AccountEntry, BACKUPS, Checkpoint, Erasures, List, Manifest, OF_RESOURCES, PLAIN, PROGRESS, Part,
+    Segment, StreamEntry, StreamIndex, family_name,
 };
 use crate::lock::{Lock, locked};
 use crate::verify::{self, Verified, Which};
@@ -55,6 +58,7 @@ struct Run<'a> {
     has_given_up_standby: AtomicBool,
     /// The new indexes that list erasures.
     with_erasures: Mutex<HashSet<Part>>,
+    checks: &'a Checks,
 }
 
 /// What this run has of one account.
@@ -79,7 +83,8 @@ pub async fn run(
     options: &Options,
     progress: &dyn Progress,
 ) -> Result<Summary, Error> {
-    let manifest = locked(repository, "create", async |lock| {
+    let checks = Checks::default();
+    let created = locked(repository, "create", async |lock| {
         repository.write_marker().await?;
         repository.list_parts().await?;
         let findings = Findings::read(repository).await?;
@@ -97,19 +102,29 @@ pub async fn run(
             findings,
             has_given_up_standby,
             with_erasures,
+            checks: &checks,
         }
         .back_up(lock)
         .await
     })
-    .await?;
-    if manifest.left_out.is_empty() {
+    .await;
+    let is_complete = created.as_ref().is_ok_and(|summary| summary.left_out.is_empty());
+    if is_complete {
         report(cluster, Report { is_complete: true }, progress).await;
+    } else if let Some(damage) = checks.damage() {
+        // The cluster would otherwise count on the last complete backup until that is too old.
+        report_check(cluster, damage, progress).await;
     }
-    let mut summary = manifest.summary();
-    if let Some(interval) = options.verify_every
-        && damage::is_verification_due(repository, manifest.started, interval).await?
-    {
+    let mut summary = created?;
+    let is_due = match options.verify_every {
+        Some(interval) => damage::is_verification_due(repository, summary.started.0, interval).await?,
+        None => false,
+    };
+    if is_due {
         summary.verified = Some(verify_and_report(repository, cluster, &summary, progress).await?);
+    } else if is_complete {
+        // It has no part that is known to be damaged.
+        report_check(cluster, Verification { started: summary.started, damaged: 0 }, progress).await;
     }
     Ok(summary)
 }
@@ -123,19 +138,22 @@ async fn verify_and_report(
     let results = verify::run(repository, Which::One(Some(&backup.id)), progress).await?;
     let verified = results.into_iter().next().expect("one backup has one result");
     let verification = Verification { started: backup.started, damaged: verified.damage.len() as u64 };
-    let reported = match cluster.operator() {
-        Some(operator) => operator.call(call::backup_report_verified(verification)).await,
-        None => Ok(()),
-    };
-    match reported {
-        // The next backup is verified too, because the cluster may still report earlier damage.
-        Err(error) => {
-            progress.note(&format!("the cluster has not got the result of the verification: {error}"))
-        }
-        Ok(()) if verified.damage.is_empty() => damage::record_verified(repository, backup.started.0).await?,
-        Ok(()) => {}
+    // Without the report the next backup is verified too, because the cluster may still show earlier damage.
+    if report_check(cluster, verification, progress).await && verified.damage.is_empty() {
+        damage::record_verified(repository, backup.started.0).await?;
     }
     Ok(verified)
+}
+
+/// Tells the cluster whether a backup is damaged. False if that has failed.
+async fn report_check(cluster: &Cluster, verification: Verification, progress: &dyn Progress) -> bool {
+    let Some(operator) = cluster.operator() else { return true };
+    let reported = operator.call(call::backup_report_verified(verification)).await;
+    reported
+        .inspect_err(|error| {
+            progress.note(&format!("the cluster has not got the result of the check: {error}"))
+        })
+        .is_ok()
 }
 
 async fn report(cluster: &Cluster, report: Report, progress: &dyn Progress) {
@@ -150,7 +168,7 @@ async fn report(cluster: &Cluster, report: Report, progress: &dyn Progress) {
 async fn latest(repository: &Repository, progress: &dyn Progress) -> Result<Manifest, Error> {
     for id in repository.ids().await?.iter().rev() {
         match repository.manifest(id).await {
-            Err(error @ Error::Damaged { .. }) => {
+            Err(error) if error.is_unusable() => {
                 progress.note(&format!("{error}; using an earlier one as the base"))
             }
             read => return read,
@@ -160,7 +178,7 @@ async fn latest(repository: &Repository, progress: &dyn Progress) -> Result<Mani
 }
 
 impl Run<'_> {
-    async fn back_up(&self, lock: &Lock<'_>) -> Result<Manifest, Error> {
+    async fn back_up(&self, lock: &Lock<'_>) -> Result<Summary, Error> {
         // Ids must ascend even if the clock has gone back.
         let started = crate::now().max(self.previous.started + 1_000_000);
         let scope = self.cluster.own.as_ref().filter(|own| !own.is_operator).map(|own| own.account.clone());
@@ -175,8 +193,10 @@ impl Run<'_> {
         }
         (manifest.finished, manifest.uploaded) = (crate::now().max(started), self.repository.uploaded());
         self.record_erasures(&manifest, lock).await?;
+        self.check_new_parts().await?;
         lock.confirm().await?;
         self.repository.write(&format!("{BACKUPS}/{}", manifest.id()), &manifest).await?;
+        let summary = self.summarize(&manifest).await?;
 
         let unfinished: BTreeSet<String> =
             manifest.left_out.iter().map(|one| self.checkpoint_path(&one.account, &one.stream)).collect();
@@ -187,7 +207,7 @@ impl Run<'_> {
         if let Ok(Some(loss)) = loss::between(self.repository, &self.previous, &manifest, |_, _| true).await {
             self.progress.note(&loss.description);
         }
-        Ok(manifest)
+        Ok(summary)
     }
 
     /// Precedes the manifest, because the next backup takes what that lists for known.
@@ -210,11 +230,16 @@ impl Run<'_> {
         if is_damaged {
             self.progress.note("the record of erasures is damaged, and is collected from the backups again");
         }
-        if is_damaged || erasures != before || erasures.entries.is_empty() == repository.may_have_erasures() {
-            lock.confirm().await?;
-            erasures.write(repository).await?;
+        lock.confirm().await?;
+        // Also if nothing has changed: every restore needs these objects, so they must not age into an archive or out of their lock.
+        if is_damaged
+            || repository.may_have_erasures()
+            || !(before.entries.is_empty() && erasures.entries.is_empty())
+        {
+            erasures.write(repository).await
+        } else {
+            repository.set_format(PLAIN).await
         }
-        Ok(())
     }
 
     /// The contents of each account. One that can not be listed keeps its entry of the backup before.
@@ -297,9 +322,15 @@ impl Run<'_> {
         for path in &self.checkpoints {
             match self.repository.read::<Checkpoint>(path).await {
                 Ok(Checkpoint { index, is_full }) if is_full || !self.options.full => {
-                    bases.extend(self.is_sound(&index).then_some((path.as_str(), index)));
+                    if let Some(error) = self.flaw_of(&index).await? {
+                        self.progress
+                            .note(&format!("{error}; the unfinished backup of its stream is not continued"));
+                    } else {
+                        bases.insert(path.as_str(), index);
+                    }
                 }
-                Ok(_) | Err(Error::Damaged { .. }) => {}
+                Ok(_) => {}
+                Err(error) if error.is_unusable() => {}
                 Err(error) => return Err(error),
             }
         }
@@ -323,6 +354,7 @@ impl Run<'_> {
             Ok(resources) => {
                 let list = List { resources, ..List::default() };
                 let part = self.repository.put_shared(&list).await?;
+                self.note_used(once(&part));
                 (list.resources, Some(part))
             }
             Err(error) if error.ends_command() => return Err(error),
@@ -439,6 +471,7 @@ impl Run<'_> {
         };
         let (messages, bytes, config) = (index.head.messages, index.head.bytes, index.config()?);
         let entry = StreamEntry { name, index: self.repository.put_shared(&index).await?, messages, bytes };
+        self.note_used(index.parts().chain([&entry.index]));
         self.with_erasures.lock().extend(index.erasures.is_some().then(|| entry.index.clone()));
         Ok(Some((entry, Node { config, dead_letters: index.dead_letters })))
     }
@@ -446,27 +479,18 @@ impl Run<'_> {
     /// The index of an earlier backup, or an empty one if that is of no use.
     async fn base(&self, entry: Option<&StreamEntry>) -> Result<StreamIndex, Error> {
         let Some(entry) = entry else { return Ok(StreamIndex::default()) };
-        match self.repository.index(&entry.index).await {
-            Ok(index) if self.is_sound(&index) && !is_mostly_dead(&index.segments) => return Ok(index),
-            Ok(_) => {}
-            Err(error @ Error::Damaged { .. }) => {
-                self.repository.distrust(&entry.index.path());
-                self.progress.note(&format!("{error}; stream {} is read in full", entry.name));
-            }
+        let flaw = match self.repository.index(&entry.index).await {
+            Ok(index) if is_mostly_dead(&index.segments) => return Ok(StreamIndex::default()),
+            Ok(index) => match self.flaw_of(&index).await? {
+                Some(flaw) => flaw,
+                None => return Ok(index),
+            },
+            Err(error) if error.is_unusable() => error,
             Err(error) => return Err(error),
-        }
+        };
+        self.progress.note(&format!("{flaw}; stream {} is read in full", entry.name));
+        self.note_flaw(&flaw).await?;
         Ok(StreamIndex::default())
-    }
-
-    /// Whether the segments are all there and none was found damaged, so that a new backup does not inherit the damage of an
-    /// earlier one.
-    fn is_sound(&self, index: &StreamIndex) -> bool {
-        let parts = || index.segments.iter().flat_map(Segment::parts);
-        self.findings
-            .check(parts())
-            .and_then(|()| self.repository.check_present(parts()))
-            .inspect_err(|error| self.progress.note(&format!("{error}; its stream is read in full")))
-            .is_ok()
     }
 
     fn checkpoint_path(&self, account: &str, stream: &str) -> String {

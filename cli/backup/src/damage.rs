@@ -4,6 +4,7 @@
 //! Each finding is an object of its own, so a verification needs no lock.
 
 use std::collections::BTreeMap;
+use std::iter::once;
 use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -41,22 +42,30 @@ impl Findings {
         self.0.is_empty()
     }
 
-    /// Whether a backup needs a part that was found damaged, or has a damaged index.
-    pub(crate) async fn affect(&self, repository: &Repository, manifest: &Manifest) -> Result<bool, Error> {
+    /// The first known reason why a backup can not be read: a finding, the listing of the parts, or one of its indexes.
+    pub(crate) async fn damage_of(
+        &self,
+        repository: &Repository,
+        manifest: &Manifest,
+    ) -> Result<Option<Error>, Error> {
+        let check = |part: &Part| self.check(once(part)).and_then(|()| repository.check_listed(once(part)));
         let checked = async {
-            self.check(manifest.accounts.iter().flat_map(|account| &account.resources))?;
-            for stream in manifest.streams() {
-                self.check(repository.index(&stream.index).await?.parts())?;
+            manifest.accounts.iter().flat_map(|account| &account.resources).try_for_each(check)?;
+            let indexes =
+                futures::stream::iter(manifest.streams()).map(|stream| repository.index(&stream.index));
+            let mut indexes = indexes.buffered(CONCURRENT_REQUESTS);
+            while let Some(index) = indexes.try_next().await? {
+                index.parts().try_for_each(check)?;
             }
             Ok::<_, Error>(())
         };
         match checked.await {
-            Err(Error::Damaged { .. }) => Ok(true),
-            checked => checked.map(|()| false),
+            Err(error) if error.is_unusable() => Ok(Some(error)),
+            checked => checked.map(|()| None),
         }
     }
 
-    /// Withdraws the findings about parts that were stored again or deleted.
+    /// Withdraws the findings about parts that were stored again, deleted or read well.
     pub(crate) async fn revoke(
         &self,
         repository: &Repository,
@@ -90,7 +99,7 @@ pub(crate) async fn is_verification_due(
     interval: Duration,
 ) -> Result<bool, Error> {
     match repository.read::<LastVerified>(VERIFIED).await {
-        Err(Error::Damaged { .. }) => Ok(true),
+        Err(error) if error.is_unusable() => Ok(true),
         last => Ok(u128::from(started.abs_diff(last?.started)) >= interval.as_nanos()),
     }
 }

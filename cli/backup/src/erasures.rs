@@ -10,7 +10,7 @@ use levee_protocol::record::RecordRef;
 use levee_protocol::subject::Trie;
 use levee_protocol::topic::{PartitionName, partition_name};
 
-use crate::error::readable;
+use crate::error::{readable, usable};
 use crate::format::{self, ERASURES, Erasures, KnownErasure, Manifest, Part, StreamEntry, StreamIndex};
 use crate::{Error, Repository};
 
@@ -191,10 +191,10 @@ pub(crate) fn before_split(stream: &str) -> &str {
     PartitionName::parse(stream).filter(|own| own.index == 0).map_or(stream, |own| own.stream)
 }
 
-/// An empty one if there is none, or it is damaged.
+/// An empty one if there is none, or it can not be read.
 async fn index_of(repository: &Repository, entry: Option<&StreamEntry>) -> Result<StreamIndex, Error> {
     let Some(entry) = entry else { return Ok(StreamIndex::default()) };
-    Ok(readable(repository.index(&entry.index).await)?.unwrap_or_default())
+    Ok(usable(repository.index(&entry.index).await)?.unwrap_or_default())
 }
 
 #[cfg(test)]

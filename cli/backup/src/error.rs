@@ -23,6 +23,16 @@ pub enum Error {
         /// What is wrong with it.
         reason: String,
     },
+    /// The store refuses to return an object, although it returns others. The object may be whole.
+    #[error(
+        "{name} can not be read: {reason}; restore it from the archive if it is archived, or else allow reading it"
+    )]
+    Withheld {
+        /// The object's path below the URL.
+        name: String,
+        /// What the store says.
+        reason: String,
+    },
     /// The repository is encrypted under another key.
     #[error("wrong key: the backups at {0} were made with another one")]
     WrongKey(String),
@@ -55,6 +65,18 @@ pub enum Error {
 impl Error {
     pub(crate) fn damaged(name: &str, reason: impl ToString) -> Self {
         Self::Damaged { name: name.to_owned(), reason: reason.to_string() }
+    }
+
+    /// The path of the object that is damaged or withheld, and why.
+    pub(crate) fn unusable_object(&self) -> Option<(&str, &str)> {
+        match self {
+            Self::Damaged { name, reason } | Self::Withheld { name, reason } => Some((name, reason)),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn is_unusable(&self) -> bool {
+        self.unusable_object().is_some()
     }
 
     pub(crate) fn malformed(reason: impl ToString) -> Self {
@@ -110,7 +132,15 @@ impl From<ResponseError> for Error {
     }
 }
 
-/// `None` if the object is damaged.
+/// `None` if the object is damaged or withheld.
+pub(crate) fn usable<T>(read: Result<T, Error>) -> Result<Option<T>, Error> {
+    match read {
+        Err(error) if error.is_unusable() => Ok(None),
+        read => read.map(Some),
+    }
+}
+
+/// `None` if the object is damaged. For callers whose result is worse without it, so that a withheld one is worth waiting for.
 pub(crate) fn readable<T>(read: Result<T, Error>) -> Result<Option<T>, Error> {
     match read {
         Err(Error::Damaged { .. }) => Ok(None),

@@ -3,17 +3,18 @@
 //!
 //! | path | content | written |
 //! |---|---|---|
-//! | `levee-backup.json` | [`Marker`], as plain JSON | first, and when the erasures change |
+//! | `levee-backup.json` | [`Marker`], as plain JSON | first, and again by each backup |
 //! | `backups/<id>` | [`Manifest`] | last, which commits the backup |
 //! | `parts/<xx>/<name>` | [`StreamIndex`], [`SegmentData`], [`Runs`] or [`List`] | before anything refers to it |
 //! | `progress/<name>` | [`Checkpoint`] | while a stream is read |
 //! | `locks/<name>` | [`Holder`] | while a command writes |
-//! | `damaged/<name>` | [`Finding`] | when a verification finds the part of that name damaged |
-//! | `erasures` | [`Erasures`] | before the first backup that shows an erasure, and when a prune has made one needless |
+//! | `damaged/<name>` | [`Finding`] | when a verification or a backup finds the part of that name damaged or withheld |
+//! | `erasures` | [`Erasures`] | by each backup while there are any, and when a prune has made one needless |
 //! | `verified` | [`LastVerified`] | when a backup is verified as it is made, and when damage is found |
 //!
 //! All but the marker are protobuf messages, encrypted as [`key`](crate::key) describes. A part never changes. Segments
-//! have random names. Other parts are named after their content, so an unchanged one is not stored again.
+//! have random names. Other parts are named after their content, so an unchanged one is not stored again. The last
+//! digits of a name are a signature of the others, except in the parts of releases up to 0.7.0.
 //!
 //! A checkpoint, a lock or a finding without content counts as deleted. Objects with other names than these are not the repository's.
 //!
@@ -297,6 +298,15 @@ pub struct Summary {
     /// Whether it may hold the bytes of messages that were erased since. No restore brings those back.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub holds_erased: bool,
+    /// In a list: a part that it needs, and that is archived or was found damaged.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unreadable: Option<String>,
+    /// For a new backup: when the Object Lock of its oldest part ends.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub locked_until: Option<Timestamp>,
+    /// For a new backup: what the operator should know of the store and the earlier backups.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
     /// What its accounts are called.
     #[serde(skip_serializing_if = "NameTags::is_empty")]
     pub name_tags: NameTags,
@@ -344,6 +354,9 @@ impl Manifest {
             left_out: self.left_out.clone(),
             name_tags: self.name_tags(),
             holds_erased: false,
+            unreadable: None,
+            locked_until: None,
+            warnings: Vec::new(),
             verified: None,
         }
     }

@@ -22,6 +22,8 @@ const TAG_BYTES: usize = 16;
 pub(crate) const EMPTY_OBJECT_BYTES: u64 = (HEADER_BYTES + 1 + TAG_BYTES) as u64;
 /// The key is not stretched, so it must not be a password.
 const SECRET_BYTES_MIN: usize = 32;
+/// The other eight digits of a part's name are its signature.
+const STEM_DIGITS: usize = 24;
 
 /// The key of a repository.
 #[derive(Clone)]
@@ -49,6 +51,13 @@ impl Key {
         let mut context = hmac::Context::with_key(&self.names);
         [purpose.as_bytes(), b"\0", content].iter().for_each(|part| context.update(part));
         HEXLOWER.encode(&context.sign().as_ref()[..16])
+    }
+
+    /// The name of a part, from the first digits of `stem` and a signature of those. A prune thus knows the parts that it can
+    /// not read.
+    pub(crate) fn sign(&self, stem: &str) -> String {
+        let stem = stem.get(..STEM_DIGITS).unwrap_or_default();
+        format!("{stem}{}", &self.name_of("signature", stem.as_bytes())[STEM_DIGITS..])
     }
 
     /// Compresses and encrypts the content of the object at `path`.

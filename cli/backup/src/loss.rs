@@ -3,7 +3,7 @@
 
 use futures::StreamExt as _;
 
-use crate::error::readable;
+use crate::error::usable;
 use crate::format::{Manifest, StreamEntry};
 use crate::repository::CONCURRENT_REQUESTS;
 use crate::{Error, Repository};
@@ -25,13 +25,13 @@ pub(crate) async fn before(
     let mut ids = repository.ids().await?;
     ids.retain(|id| *id < latest.id());
     let Some(oldest) = ids.first() else { return Ok(None) };
-    if readable(repository.manifest(oldest).await)?.is_some_and(|oldest| oldest.cluster == latest.cluster) {
+    if usable(repository.manifest(oldest).await)?.is_some_and(|oldest| oldest.cluster == latest.cluster) {
         return Ok(None);
     }
     let reads = futures::stream::iter(ids.iter().rev()).map(|id| repository.manifest(id));
     let (mut reads, mut next) = (reads.buffered(CONCURRENT_REQUESTS), latest.clone());
     while let Some(read) = reads.next().await {
-        let Some(earlier) = readable(read)? else { continue };
+        let Some(earlier) = usable(read)? else { continue };
         if between(repository, &earlier, &next, selects).await?.is_some()
             && let Some(loss) = between(repository, &earlier, latest, selects).await?
         {
@@ -79,5 +79,5 @@ fn selected(manifest: &Manifest, selects: impl Fn(&str, &str) -> bool) -> Vec<(&
 }
 
 async fn born(repository: &Repository, stream: &StreamEntry) -> Result<Option<i64>, Error> {
-    Ok(readable(repository.index(&stream.index).await)?.map(|index| index.head.lineage.born))
+    Ok(usable(repository.index(&stream.index).await)?.map(|index| index.head.lineage.born))
 }

@@ -3,17 +3,18 @@
 //! It finds all references before it deletes anything, and manifests go first. So wherever it stops, every backup that is
 //! listed is whole.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
+use std::iter::once;
 use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _};
 use serde::Serialize;
 
 use crate::damage::Findings;
-use crate::error::readable;
+use crate::error::usable;
 use crate::format::{self, BACKUPS, Checkpoint, Erasures, PARTS, Part};
 use crate::lock::{Lock, locked};
-use crate::repository::CONCURRENT_REQUESTS;
+use crate::repository::{Authorship, CONCURRENT_REQUESTS};
 use crate::{Error, Repository, loss};
 
 /// Objects that are deleted between two confirmations of the lock.
@@ -35,7 +36,7 @@ pub struct Options {
 }
 
 /// What a prune has deleted, or would delete.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 pub struct Pruned {
     /// The ids of the backups that stay.
     pub kept: Vec<String>,
@@ -48,6 +49,27 @@ pub struct Pruned {
     /// The damage because of which no part is deleted, with advice.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub damage: Option<String>,
+    /// The objects that no kept backup needs, but that stay, because the store does not return them and they may not be ours.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub left: Vec<String>,
+    /// Whether the bucket keeps what is deleted as earlier versions, so that a prune alone frees no space.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_versioned: bool,
+    /// The parts that kept backups need, and that are archived, missing or of another size.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub unreadable_parts: usize,
+}
+
+const fn is_zero(count: &usize) -> bool {
+    *count == 0
+}
+
+/// What the rules make of the backups.
+struct Selection {
+    kept: Vec<String>,
+    removed: Vec<String>,
+    /// The paths of expired ones that the store does not return.
+    withheld: Vec<String>,
 }
 
 /// Prunes the repository. The rules always keep the latest backup, the latest that left nothing out, the latest such backup
@@ -65,11 +87,10 @@ pub async fn run(repository: &Repository, options: &Options) -> Result<Pruned, E
             let remove = options.remove.iter().filter(|id| !first.removed.contains(id)).cloned().collect();
             let rest = attempt(&Options { remove, ..options.clone() }).await?;
             Ok(Pruned {
-                kept: rest.kept,
                 removed: [first.removed, rest.removed].concat(),
                 removed_parts: first.removed_parts + rest.removed_parts,
                 removed_bytes: first.removed_bytes + rest.removed_bytes,
-                damage: rest.damage,
+                ..rest
             })
         }
         pruned => pruned,
@@ -79,63 +100,71 @@ pub async fn run(repository: &Repository, options: &Options) -> Result<Pruned, E
 /// Only a dry run may be without the lock.
 async fn prune(repository: &Repository, options: &Options, lock: Option<&Lock<'_>>) -> Result<Pruned, Error> {
     let findings = Findings::read(repository).await?;
-    let (kept, removed) = select(repository, options, Some(&findings).filter(|all| !all.is_empty())).await?;
-    let needed = match needed_parts(repository, &kept).await {
-        Err(error @ Error::Damaged { .. }) => {
-            // The damaged backup may have been taken for the last intact one.
-            let (kept, removed) = select(repository, options, Some(&findings)).await?;
+    let Selection { kept, removed, withheld } = select(repository, options, &findings).await?;
+    let is_versioned = repository.is_versioned().await?;
+    let mut pruned = Pruned { kept, removed, left: withheld, is_versioned, ..Pruned::default() };
+    let needed = match needed_parts(repository, &pruned.kept).await {
+        Err(error) if error.is_unusable() => {
             if !options.dry_run {
-                delete(repository, lock, manifests(&removed)).await?;
+                delete(repository, lock, manifests(&pruned.removed)).await?;
             }
-            let damage = Some(format!("{error}; no part was deleted, {UNKNOWN_NEEDS}"));
-            return Ok(Pruned { kept, removed, removed_parts: 0, removed_bytes: 0, damage });
+            return Ok(Pruned {
+                damage: Some(format!("{error}; no part was deleted, {UNKNOWN_NEEDS}")),
+                ..pruned
+            });
         }
         needed => needed?,
     };
     let mut garbage = repository.objects(PARTS).await?;
-    garbage.retain(|found| !needed.contains(&found.name));
-    let garbage = repository.written_by_levee(garbage).await?;
+    garbage.retain(|found| !needed.contains_key(&found.name));
+    let Authorship { own: garbage, withheld } = repository.written_by_levee(garbage).await?;
+    pruned.left.extend(withheld.into_iter().map(|found| found.name));
     if !options.dry_run {
-        delete(repository, lock, manifests(&removed)).await?;
+        delete(repository, lock, manifests(&pruned.removed)).await?;
         delete(repository, lock, garbage.iter().map(|found| found.name.clone()).collect()).await?;
-        findings.revoke(repository, |path| !needed.contains(path)).await?;
-        drop_erasures(repository, &kept).await?;
+        findings.revoke(repository, |path| !needed.contains_key(path)).await?;
+        drop_erasures(repository).await?;
     }
-    let removed_bytes = garbage.iter().map(|found| found.bytes).sum();
-    Ok(Pruned { kept, removed, removed_parts: garbage.len(), removed_bytes, damage: None })
+    Ok(Pruned {
+        removed_parts: garbage.len(),
+        removed_bytes: garbage.iter().map(|found| found.bytes).sum(),
+        unreadable_parts: needed.values().filter(|is_listed| !**is_listed).count(),
+        ..pruned
+    })
 }
 
-/// Drops the erasures whose messages none of the `kept` backups has.
-async fn drop_erasures(repository: &Repository, kept: &[String]) -> Result<(), Error> {
+/// Drops the erasures whose messages no backup has.
+async fn drop_erasures(repository: &Repository) -> Result<(), Error> {
     let (mut erasures, _) = Erasures::read(repository).await?;
     let count = erasures.entries.len();
-    kept.first().into_iter().for_each(|oldest| erasures.drop_unneeded(oldest));
+    // An expired backup that was left can be restored once the store returns it.
+    repository.ids().await?.first().into_iter().for_each(|oldest| erasures.drop_unneeded(oldest));
     if erasures.entries.len() < count { erasures.write(repository).await } else { Ok(()) }
 }
 
 /// Frees space on a disk that has none for the lock. It deletes only what no running backup can come to use: that builds on the
 /// latest backup or a checkpoint, and shares no other segment, because segments have random names.
 async fn make_room(repository: &Repository, options: &Options) -> Result<Pruned, Error> {
-    let (mut kept, mut removed) =
-        select(repository, options, Some(&Findings::read(repository).await?)).await?;
+    let Selection { mut kept, mut removed, .. } =
+        select(repository, options, &Findings::read(repository).await?).await?;
     if removed.last() > kept.last() {
         kept.extend(removed.pop());
     }
     let needed = needed_parts(repository, &kept).await.map_err(of_unknown_needs)?;
     let (mut indexes, mut segments) = (HashSet::new(), HashSet::new());
     for id in &removed {
-        let manifest = readable(repository.manifest(id).await)?.unwrap_or_default();
+        let manifest = usable(repository.manifest(id).await)?.unwrap_or_default();
         indexes.extend(manifest.streams().map(|stream| stream.index.clone()));
     }
-    for part in indexes.iter().filter(|part| !needed.contains(&part.path())) {
-        let index = readable(repository.index(part).await)?.unwrap_or_default();
+    for part in indexes.iter().filter(|part| !needed.contains_key(&part.path())) {
+        let index = usable(repository.index(part).await)?.unwrap_or_default();
         segments.extend(index.segments.into_iter().map(|segment| segment.data));
     }
-    segments.retain(|part| !needed.contains(&part.path()));
+    segments.retain(|part| !needed.contains_key(&part.path()));
     delete(repository, None, manifests(&removed)).await?;
     delete(repository, None, segments.iter().map(Part::path).collect()).await?;
     let removed_bytes = segments.iter().map(|part| part.bytes).sum();
-    Ok(Pruned { kept, removed, removed_parts: segments.len(), removed_bytes, damage: None })
+    Ok(Pruned { kept, removed, removed_parts: segments.len(), removed_bytes, ..Pruned::default() })
 }
 
 fn manifests(ids: &[String]) -> Vec<String> {
@@ -144,17 +173,15 @@ fn manifests(ids: &[String]) -> Vec<String> {
 
 fn of_unknown_needs(error: Error) -> Error {
     match error {
-        Error::Damaged { .. } => Error::Refused(format!("{error}; nothing was deleted, {UNKNOWN_NEEDS}")),
+        error if error.is_unusable() => {
+            Error::Refused(format!("{error}; nothing was deleted, {UNKNOWN_NEEDS}"))
+        }
         other => other,
     }
 }
 
-/// The ids to keep, and those to remove. Without `findings`, every backup counts as intact, and no index is read.
-async fn select(
-    repository: &Repository,
-    options: &Options,
-    findings: Option<&Findings>,
-) -> Result<(Vec<String>, Vec<String>), Error> {
+/// Applies the rules.
+async fn select(repository: &Repository, options: &Options, findings: &Findings) -> Result<Selection, Error> {
     let mut ids = repository.ids().await?;
     // Every part would count as garbage.
     if ids.is_empty() {
@@ -163,19 +190,16 @@ async fn select(
     if let Some(unknown) = options.remove.iter().find(|id| !ids.contains(id)) {
         return Err(Error::Refused(format!("there is no backup {unknown}")));
     }
+    repository.list_parts().await?;
     let all = ids.clone();
     ids.retain(|id| !options.remove.contains(id));
     if options.keep_last.is_some() || options.keep_within.is_some() {
         let (mut complete, mut intact) = (None, None);
         for id in ids.iter().rev() {
-            let manifest = repository.manifest(id).await?;
+            let Some(manifest) = usable(repository.manifest(id).await)? else { continue };
             if manifest.left_out.is_empty() {
                 complete.get_or_insert_with(|| id.clone());
-                let is_damaged = match findings {
-                    Some(findings) => findings.affect(repository, &manifest).await?,
-                    None => false,
-                };
-                if !is_damaged {
+                if findings.damage_of(repository, &manifest).await?.is_none() {
                     intact = Some(id.clone());
                     break;
                 }
@@ -205,32 +229,38 @@ async fn select(
         removed.iter().filter(|id| !options.remove.contains(id)).map(path).collect();
     let mut listed = repository.objects(BACKUPS).await?;
     listed.retain(|found| expired.contains(&found.name));
-    let own: HashSet<String> =
-        repository.written_by_levee(listed).await?.into_iter().map(|found| found.name).collect();
+    let Authorship { own, withheld } = repository.written_by_levee(listed).await?;
+    let own: HashSet<String> = own.into_iter().map(|found| found.name).collect();
     removed.retain(|id| options.remove.contains(id) || own.contains(&path(id)));
-    Ok((kept, removed))
+    Ok(Selection { kept, removed, withheld: withheld.into_iter().map(|found| found.name).collect() })
 }
 
-/// The paths of the parts that these backups, and unfinished ones, refer to.
-async fn needed_parts(repository: &Repository, ids: &[String]) -> Result<HashSet<String>, Error> {
-    let mut needed = HashSet::new();
+/// The paths of the parts that these backups, and unfinished ones, refer to. The value is false if one of these backups needs a part
+/// that the listing shows to be unreadable.
+async fn needed_parts(repository: &Repository, ids: &[String]) -> Result<HashMap<String, bool>, Error> {
+    let mut needed = HashMap::new();
+    let mut add =
+        |part: &Part| needed.insert(part.path(), repository.check_listed(once(part)).is_ok()).is_none();
     for id in ids {
         let manifest = repository.manifest(id).await?;
-        needed.extend(manifest.accounts.iter().flat_map(|account| &account.resources).map(Part::path));
-        let unread: Vec<&Part> =
-            manifest.streams().map(|one| &one.index).filter(|part| needed.insert(part.path())).collect();
+        for part in manifest.accounts.iter().flat_map(|account| &account.resources) {
+            add(part);
+        }
+        let unread: Vec<&Part> = manifest.streams().map(|one| &one.index).filter(|part| add(part)).collect();
         let mut indexes = futures::stream::iter(unread)
             .map(|part| repository.index(part))
             .buffer_unordered(CONCURRENT_REQUESTS);
         while let Some(index) = indexes.try_next().await? {
-            needed.extend(index.parts().map(Part::path));
+            for part in index.parts() {
+                add(part);
+            }
         }
     }
     for path in repository.checkpoints().await? {
-        match repository.read::<Checkpoint>(&path).await {
-            // No backup continues from it.
-            Err(Error::Damaged { .. }) => {}
-            checkpoint => needed.extend(checkpoint?.index.parts().map(Part::path)),
+        // No backup continues from one that it can not read.
+        let checkpoint = usable(repository.read::<Checkpoint>(&path).await)?.unwrap_or_default();
+        for part in checkpoint.index.parts() {
+            needed.entry(part.path()).or_insert(true);
         }
     }
     Ok(needed)

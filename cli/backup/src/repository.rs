@@ -1,24 +1,28 @@
 //! The backups at one URL: encrypted objects, and the requests for them.
 
+mod parts;
+
 use std::collections::{BTreeSet, HashMap};
 use std::num::NonZeroU64;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::StreamExt as _;
 use futures::future::try_join_all;
-use futures::{StreamExt as _, TryStreamExt as _};
 use levee_protocol::feed::Runs;
 use levee_protocol::record::{Block, RecordRef};
-use levee_tier::{Files, Listed, Settings};
+use levee_tier::{Files, Listed, Retention, Settings};
 use parking_lot::Mutex;
 use prost::Message;
 
+use self::parts::Known;
+use crate::damage::Findings;
 use crate::format::{
-    self, BACKUPS, Erasures, FORMAT, MARKER, Manifest, Marker, PARTS, PROGRESS, Part, Segment, SegmentData,
+    self, BACKUPS, Erasures, FORMAT, MARKER, Manifest, Marker, PROGRESS, Part, Segment, SegmentData,
     StreamIndex,
 };
-use crate::key::{EMPTY_OBJECT_BYTES, MAGIC, random_name};
+use crate::key::{EMPTY_OBJECT_BYTES, MAGIC};
 use crate::throttle::Throttle;
 use crate::{Error, Key, Summary, compute};
 
@@ -38,14 +42,22 @@ pub struct Repository {
     url: String,
     pub(crate) key: Key,
     pub(crate) throttle: Throttle,
-    /// The parts that are known to exist, with their sizes, by path.
-    known: Mutex<HashMap<String, u64>>,
+    /// The parts that are known to exist, by path.
+    known: Mutex<HashMap<String, Known>>,
     uploaded: AtomicU64,
     has_marker: bool,
     /// That of the marker when it was opened.
     format: u32,
     /// Whether the store has refused a deletion.
     refuses_deletions: AtomicBool,
+}
+
+/// Listed objects, without those of other programs.
+#[derive(Default)]
+pub(crate) struct Authorship {
+    pub(crate) own: Vec<Listed>,
+    /// Those that the store does not return, so that their author is unknown.
+    pub(crate) withheld: Vec<Listed>,
 }
 
 /// Messages with their sequences.
@@ -119,11 +131,19 @@ impl Repository {
     /// Each backup, oldest first, or why it can not be read.
     pub async fn list(&self) -> Result<Vec<Result<Summary, Error>>, Error> {
         let (ids, (erasures, _)) = (futures::stream::iter(self.ids().await?), Erasures::read(self).await?);
-        let summary = |manifest: Manifest| Summary {
-            holds_erased: erasures.are_held_by(&manifest),
-            ..manifest.summary()
-        };
-        let read = ids.map(async |id| self.manifest(&id).await.map(summary));
+        self.list_parts().await?;
+        let findings = Findings::read(self).await?;
+        // Only the indexes tell which backups need a part, and there are too many to read them without a cause.
+        let has_damage = !findings.is_empty() || self.has_archived_parts();
+        let read = ids.map(async |id| -> Result<Summary, Error> {
+            let manifest = self.manifest(&id).await?;
+            let damage = if has_damage { findings.damage_of(self, &manifest).await? } else { None };
+            Ok(Summary {
+                holds_erased: erasures.are_held_by(&manifest),
+                unreadable: damage.map(|error| error.to_string()),
+                ..manifest.summary()
+            })
+        });
         Ok(read.buffered(CONCURRENT_REQUESTS).collect().await)
     }
 
@@ -139,6 +159,16 @@ impl Repository {
 
     pub(crate) async fn write_marker(&self) -> Result<(), Error> {
         if self.has_marker { Ok(()) } else { self.set_format(self.format).await }
+    }
+
+    /// Whether the bucket keeps deleted objects as earlier versions.
+    pub(crate) async fn is_versioned(&self) -> Result<bool, Error> {
+        Ok(self.has_marker && retry(|| self.files.get_start(MARKER, 1)).await?.1.is_versioned)
+    }
+
+    /// Whether the bucket has asked for what only Object Lock is known to need.
+    pub(crate) fn seems_locked(&self) -> bool {
+        self.files.wants_checksums()
     }
 
     pub(crate) async fn set_format(&self, format: u32) -> Result<(), Error> {
@@ -172,18 +202,59 @@ impl Repository {
         retry(|| self.files.list(directory)).await
     }
 
-    /// Those of the objects that also begin like an object of a backup. Another program may use the same names.
-    pub(crate) async fn written_by_levee(&self, objects: Vec<Listed>) -> Result<Vec<Listed>, Error> {
+    /// Finds the objects that have a signed name or begin like an object of a backup. Another program may use such names too.
+    pub(crate) async fn written_by_levee(&self, objects: Vec<Listed>) -> Result<Authorship, Error> {
         let examined = futures::stream::iter(objects).map(async |object| {
-            let start = retry(|| self.files.get_start(&object)).await;
-            match start {
-                Ok(start) => Ok(start.starts_with(MAGIC).then_some(object)),
-                Err(Error::Damaged { .. }) => Ok(None),
-                Err(error) => Err(error),
-            }
+            let name = object.name.rsplit('/').next().unwrap_or_default();
+            let probed = if self.key.sign(name) == name {
+                Ok(())
+            } else {
+                self.probe(&object.name, object.bytes).await.map(drop)
+            };
+            (object, probed)
         });
-        let own: Vec<Option<Listed>> = examined.buffered(CONCURRENT_REQUESTS).try_collect().await?;
-        Ok(own.into_iter().flatten().collect())
+        let (mut examined, mut sorted) = (examined.buffered(CONCURRENT_REQUESTS), Authorship::default());
+        while let Some((object, probed)) = examined.next().await {
+            match probed {
+                Ok(()) => sorted.own.push(object),
+                Err(Error::Withheld { .. }) => sorted.withheld.push(object),
+                Err(Error::Damaged { .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(sorted)
+    }
+
+    /// Reads the first bytes of an object that has at least `bytes`, which shows that the store returns it.
+    pub(crate) async fn probe(&self, path: &str, bytes: u64) -> Result<Retention, Error> {
+        let probe = || async {
+            let (start, retention) =
+                retry(|| self.files.get_start(path, bytes.min(MAGIC.len() as u64))).await?;
+            if start == MAGIC[..] {
+                Ok(retention)
+            } else {
+                Err(Error::damaged(path, "is not an object of a backup"))
+            }
+        };
+        self.confirmed(path, probe).await
+    }
+
+    /// Blames an object for a failed read only if the store returns the marker, and the read then fails again. An error page, an
+    /// empty mount point or expired credentials affect every object (broker/design/tiering.md).
+    async fn confirmed<T, F: Future<Output = Result<T, Error>>>(
+        &self,
+        path: &str,
+        read: impl Fn() -> F,
+    ) -> Result<T, Error> {
+        match read().await {
+            Err(Error::Damaged { .. } | Error::StoreRefused(_)) if self.has_marker => {}
+            read => return read,
+        }
+        retry(|| self.prove_working()).await?;
+        read().await.map_err(|error| match error {
+            Error::StoreRefused(reason) => Error::Withheld { name: path.to_owned(), reason },
+            other => other,
+        })
     }
 
     /// The paths of the checkpoints that are in force.
@@ -203,7 +274,7 @@ impl Repository {
         for step in objects.chunks(CONCURRENT_REQUESTS) {
             let may_delete = !self.refuses_deletions.load(Ordering::Relaxed);
             let due = step.iter().filter(|object| may_delete || !is_revoked(object)).cloned().collect();
-            let own = self.written_by_levee(due).await?;
+            let own = self.written_by_levee(due).await?.own;
             try_join_all(own.iter().map(async |object| {
                 if is_revoked(object) {
                     self.delete_if_permitted(&object.name).await.map(drop)
@@ -231,13 +302,7 @@ impl Repository {
     }
 
     pub(crate) async fn read<T: Message + Default>(&self, path: &str) -> Result<T, Error> {
-        let mut content = self.content(path).await;
-        // An error page or an empty mount point makes every object look damaged, and the marker too
-        // (broker/design/tiering.md).
-        if self.has_marker && matches!(content, Err(Error::Damaged { .. })) {
-            retry(|| self.prove_working()).await?;
-            content = self.content(path).await;
-        }
+        let content = self.confirmed(path, || self.content(path)).await;
         T::decode(content?).map_err(|error| Error::damaged(path, format_args!("does not decode: {error}")))
     }
 
@@ -272,40 +337,6 @@ impl Repository {
         retry(|| self.files.put(path, object.clone())).await
     }
 
-    /// Learns which parts exist, for [`Self::check_present`] and [`Self::put_shared`].
-    pub(crate) async fn list_parts(&self) -> Result<(), Error> {
-        let listed = self.objects(PARTS).await?;
-        *self.known.lock() = listed.into_iter().map(|found| (found.name, found.bytes)).collect();
-        Ok(())
-    }
-
-    /// Fails unless the listing has each of these parts with its size.
-    pub(crate) fn check_present<'a>(&self, mut parts: impl Iterator<Item = &'a Part>) -> Result<(), Error> {
-        let known = self.known.lock();
-        parts.try_for_each(|part| match known.get(&part.path()) {
-            Some(bytes) if *bytes == part.bytes => Ok(()),
-            Some(bytes) => {
-                Err(Error::damaged(&part.path(), format_args!("has {bytes} bytes instead of {}", part.bytes)))
-            }
-            None => Err(Error::damaged(&part.path(), "is missing")),
-        })
-    }
-
-    /// Whether a part was listed or stored, and is not distrusted since.
-    pub(crate) fn is_known(&self, path: &str) -> bool {
-        self.known.lock().contains_key(path)
-    }
-
-    /// Makes [`Self::put_shared`] store a part again, because it may be damaged.
-    pub(crate) fn distrust(&self, path: &str) {
-        self.known.lock().remove(path);
-    }
-
-    /// The same for all parts.
-    pub(crate) fn distrust_all(&self) {
-        self.known.lock().clear();
-    }
-
     pub(crate) async fn get<T: Message + Default>(&self, part: &Part) -> Result<T, Error> {
         self.throttle.wait(part.bytes).await;
         self.read(&part.path()).await
@@ -318,41 +349,6 @@ impl Repository {
             index.head = *head;
         }
         Ok(index)
-    }
-
-    /// Stores a part under a new name.
-    pub(crate) async fn put(&self, content: impl Message + 'static) -> Result<Part, Error> {
-        self.put_as(random_name(), move || content.encode_to_vec()).await
-    }
-
-    /// Stores a part, unless one with the same content exists.
-    pub(crate) async fn put_shared(&self, content: &impl Message) -> Result<Part, Error> {
-        let content = content.encode_to_vec();
-        let part = Part { name: self.key.name_of("part", &content), bytes: 0 };
-        let bytes = self.known.lock().get(&part.path()).copied();
-        // A part that was cut short has another size.
-        match bytes {
-            Some(bytes) if bytes == self.key.seal(&part.path(), &content)?.len() as u64 => {
-                Ok(Part { bytes, ..part })
-            }
-            _ => self.put_as(part.name, move || content).await,
-        }
-    }
-
-    async fn put_as(
-        &self,
-        name: String,
-        content: impl FnOnce() -> Vec<u8> + Send + 'static,
-    ) -> Result<Part, Error> {
-        let part = Part { name, bytes: 0 };
-        let (key, path, sealed_path) = (self.key.clone(), part.path(), part.path());
-        let object = compute(move || key.seal(&sealed_path, &content())).await?;
-        let bytes = object.len() as u64;
-        self.throttle.wait(bytes).await;
-        retry(|| self.files.put(&path, object.clone())).await?;
-        self.uploaded.fetch_add(bytes, Ordering::Relaxed);
-        self.known.lock().insert(path, bytes);
-        Ok(Part { bytes, ..part })
     }
 
     /// The bytes of the parts that were stored through this handle.

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, HashSet};
 use futures::StreamExt as _;
 use serde::Serialize;
 
+use crate::damage::Findings;
 use crate::format::{List, Part, Segment, StreamEntry};
 use crate::{Error, NameTags, Omission, Progress, Repository};
 
@@ -15,7 +16,7 @@ const CONCURRENT_SEGMENTS: usize = 4;
 pub struct Verified {
     /// Its id.
     pub id: String,
-    /// Each bad part, with the stream that needs it.
+    /// Each part that is damaged or that the store withholds, with the stream that needs it.
     pub damage: Vec<Omission>,
     /// What the backup left out when it was made.
     pub left_out: Vec<Omission>,
@@ -42,6 +43,8 @@ pub(crate) struct Verifier<'a> {
     progress: &'a dyn Progress,
     /// Segments with their live counts, and lists with 0.
     good: HashSet<(Part, u64)>,
+    /// The paths of all parts that were read well.
+    read: HashSet<String>,
 }
 
 /// Verifies backups, oldest first, and records any damage for the next backup.
@@ -62,9 +65,7 @@ pub async fn run(
         let mut report = |account: &str, stream: &str, damage: &mut Vec<Error>| {
             for error in damage.drain(..) {
                 verified.damage.push(Omission::new(account, stream, &error));
-                if let Error::Damaged { name, reason } = error {
-                    damaged.insert(name, reason);
-                }
+                damaged.extend(error.unusable_object().map(|(name, why)| (name.to_owned(), why.to_owned())));
             }
         };
         report("", "", &mut damage);
@@ -86,18 +87,24 @@ pub async fn run(
             result.unrecorded = Some(error.to_string());
         }
     }
+    // The operator may have allowed the reads since, or put the objects back.
+    let is_good = |path: &str| verifier.read.contains(path) && !damaged.contains_key(path);
+    if let Err(error) = async { Findings::read(repository).await?.revoke(repository, is_good).await }.await {
+        progress.note(&format!("parts that are intact may still be recorded as damaged: {error}"));
+    }
     Ok(results)
 }
 
 impl<'a> Verifier<'a> {
     pub(crate) fn new(repository: &'a Repository, progress: &'a dyn Progress) -> Self {
-        Self { repository, progress, good: HashSet::new() }
+        Self { repository, progress, good: HashSet::new(), read: HashSet::new() }
     }
 
     async fn stream(&mut self, entry: &StreamEntry, damage: &mut Vec<Error>) -> Result<(), Error> {
         let Some(index) = keep_damage(self.repository.index(&entry.index).await, damage)? else {
             return Ok(());
         };
+        self.read.insert(entry.index.path());
         self.lists(index.consumers.iter().chain(&index.removed_ids), damage).await?;
         self.segments(index.segments.iter(), damage).await
     }
@@ -113,6 +120,7 @@ impl<'a> Verifier<'a> {
                 && keep_damage(self.repository.get::<List>(part).await, damage)?.is_some()
             {
                 self.good.insert(key);
+                self.read.insert(part.path());
             }
         }
         Ok(())
@@ -131,7 +139,10 @@ impl<'a> Verifier<'a> {
             .map(async |segment| (segment, repository.segment(segment).await.map(drop)));
         let mut reads = reads.buffered(CONCURRENT_SEGMENTS);
         while let Some((segment, read)) = reads.next().await {
-            self.good.extend(keep_damage(read, damage)?.map(|()| key(segment)));
+            if keep_damage(read, damage)?.is_some() {
+                self.good.insert(key(segment));
+                self.read.extend(segment.parts().map(Part::path));
+            }
             self.progress.advance(segment.messages);
         }
         Ok(())
@@ -141,7 +152,7 @@ impl<'a> Verifier<'a> {
 /// Moves damage to the list. Other errors end the verification.
 fn keep_damage<T>(result: Result<T, Error>, damage: &mut Vec<Error>) -> Result<Option<T>, Error> {
     match result {
-        Err(error @ Error::Damaged { .. }) => {
+        Err(error) if error.is_unusable() => {
             damage.push(error);
             Ok(None)
         }

@@ -15,13 +15,17 @@ use crate::table::{self, count};
 pub(super) struct Listing {
     backups: Vec<Summary>,
     /// Why each of the others can not be read.
-    pub(super) unreadable: Vec<String>,
+    unreadable: Vec<String>,
 }
 
 impl Listing {
     pub(super) fn of(listed: Vec<Result<Summary, Error>>) -> Self {
         let unreadable = listed.iter().filter_map(|one| one.as_ref().err()).map(Error::to_string).collect();
         Self { backups: listed.into_iter().flatten().collect(), unreadable }
+    }
+
+    pub(super) fn is_good(&self) -> bool {
+        self.unreadable.is_empty() && self.backups.iter().all(|backup| backup.unreadable.is_none())
     }
 
     pub(super) fn text(&self) -> String {
@@ -35,6 +39,7 @@ impl Listing {
                 HumanBytes(backup.bytes).to_string(),
                 HumanBytes(backup.uploaded_bytes).to_string(),
                 match backup.left_out.len() {
+                    _ if backup.unreadable.is_some() => "UNREADABLE".to_owned(),
                     0 => "complete".to_owned(),
                     omissions => format!("incomplete: {}", count(omissions as u64, "omission")),
                 } + if backup.holds_erased { ", holds erased messages" } else { "" },
@@ -43,14 +48,25 @@ impl Listing {
         let header = ["BACKUP", "TOOK", "ACCOUNTS", "STREAMS", "MESSAGES", "SIZE", "UPLOADED", "STATE"];
         let table =
             if self.backups.is_empty() { "No backups.\n".to_owned() } else { table::render(header, rows) };
-        self.unreadable.iter().fold(table, |text, error| text + &table::printable(error) + "\n")
+        let latest =
+            self.backups.iter().rev().find_map(|backup| Some((&backup.id, backup.unreadable.as_ref()?)));
+        let example = latest.map(|(id, why)| format!("Backup {id}: {why}"));
+        example
+            .iter()
+            .chain(&self.unreadable)
+            .fold(table, |text, error| text + &table::printable(error) + "\n")
     }
 }
 
 pub(super) fn created(backup: &Summary) -> String {
     let state = if backup.left_out.is_empty() { "complete" } else { "INCOMPLETE" };
+    let lock = backup.locked_until.filter(|until| *until > backup.finished);
+    let lock = lock
+        .map(|until| format!("Object Lock protects its oldest part until {until}.\n"))
+        .unwrap_or_default();
+    let warnings: String = backup.warnings.iter().map(|text| warning(text)).collect();
     format!(
-        "Backup {} is {state}: {} in {} of {}. It uploaded {} in {}.\n{}{}",
+        "Backup {} is {state}: {} in {} of {}. It uploaded {} in {}.\n{lock}{warnings}{}{}",
         backup.id,
         count(backup.messages, "message"),
         count(backup.streams as u64, "stream"),
@@ -97,8 +113,32 @@ pub(super) fn pruned(pruned: &Pruned, dry_run: bool) -> String {
     let removed = pruned.removed.iter().fold(String::new(), |text, id| text + verb + " backup " + id + ".\n");
     let (parts, kept) =
         (count(pruned.removed_parts as u64, "part"), count(pruned.kept.len() as u64, "backup"));
-    let damage = pruned.damage.as_ref().map_or_else(String::new, |damage| format!("Damaged: {damage}\n"));
-    format!("{removed}{verb} {parts} of {}. Kept: {kept}.\n{damage}", HumanBytes(pruned.removed_bytes))
+    let damage = pruned.damage.as_ref().map(|damage| table::printable(&format!("Damaged: {damage}")) + "\n");
+    let left = pruned.left.first().map(|first| {
+        format!(
+            "Not deleted: {} that no kept backup needs, such as {first}. The store does not return them, so they may not be \
+             Levee's. --json lists them; delete them by hand.\n",
+            count(pruned.left.len() as u64, "object")
+        )
+    });
+    let versions = (pruned.is_versioned && (pruned.removed_parts > 0 || !pruned.removed.is_empty())).then(|| {
+        warning(
+            "the bucket keeps deleted objects as noncurrent versions. They take space, and hold any erased messages, until a \
+             lifecycle rule expires them and their Object Lock has ended",
+        )
+    });
+    let unreadable = (pruned.unreadable_parts > 0).then(|| {
+        let parts = count(pruned.unreadable_parts as u64, "archived or missing part");
+        warning(&format!(
+            "the kept backups need {parts}; `levee backup verify --all` shows which backups are affected"
+        ))
+    });
+    let notes: String = [damage, left, versions, unreadable].into_iter().flatten().collect();
+    format!("{removed}{verb} {parts} of {}. Kept: {kept}.\n{notes}", HumanBytes(pruned.removed_bytes))
+}
+
+fn warning(text: &str) -> String {
+    format!("Warning: {}\n", table::printable(text))
 }
 
 pub(super) fn planned(report: &Report) -> String {

@@ -23,6 +23,8 @@ pub struct Request<'a> {
     pub name: &'a str,
     /// Whether it has a checksum of the kind that Object Lock requires.
     pub has_checksum: bool,
+    /// Whether it asks for only some of the object's bytes.
+    pub has_range: bool,
     /// Whether the object exists.
     pub exists: bool,
 }
@@ -51,8 +53,29 @@ pub(super) struct Imitation {
 
 #[derive(Default)]
 pub(super) struct State {
-    objects: BTreeMap<String, (Vec<u8>, OffsetDateTime)>,
+    objects: BTreeMap<String, Object>,
     pub(super) interceptor: Option<Interceptor>,
+    /// The [`Object::headers`] of the next uploads.
+    pub(super) headers: String,
+}
+
+struct Object {
+    bytes: Vec<u8>,
+    modified: OffsetDateTime,
+    /// Header lines of the response to a read.
+    headers: String,
+    class: Class,
+}
+
+/// Where S3 keeps an object.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Class {
+    /// It can be read.
+    Standard,
+    /// It is listed with the class `GLACIER`, and can not be read.
+    Archived,
+    /// It is listed likewise, and has a temporary copy that can be read.
+    Restored,
 }
 
 impl Imitation {
@@ -81,15 +104,21 @@ impl fmt::Debug for Imitation {
 
 impl State {
     pub(super) fn sizes(&self) -> BTreeMap<String, u64> {
-        self.objects.iter().map(|(name, (bytes, _))| (name.clone(), bytes.len() as u64)).collect()
+        self.objects.iter().map(|(name, object)| (name.clone(), object.bytes.len() as u64)).collect()
     }
 
     pub(super) fn read(&self, name: &str) -> Option<Vec<u8>> {
-        self.objects.get(name).map(|(bytes, _)| bytes.clone())
+        self.objects.get(name).map(|object| object.bytes.clone())
     }
 
     pub(super) fn write(&mut self, name: &str, bytes: Vec<u8>) {
-        self.objects.insert(name.to_owned(), (bytes, OffsetDateTime::now_utc()));
+        let (modified, headers) = (OffsetDateTime::now_utc(), self.headers.clone());
+        self.objects.insert(name.to_owned(), Object { bytes, modified, headers, class: Class::Standard });
+    }
+
+    pub(super) fn set_class(&mut self, name: &str, class: Class) -> Result<()> {
+        self.objects.get_mut(name).with_context(|| format!("there is no object {name}"))?.class = class;
+        Ok(())
     }
 
     pub(super) fn delete(&mut self, name: &str) {
@@ -108,7 +137,14 @@ impl State {
         };
         let name = name.strip_prefix(&format!("{PREFIX}/")).context("another prefix")?;
         let has_checksum = ["\ncontent-md5:", "\nx-amz-checksum-"].iter().any(|header| head.contains(header));
-        let request = Request { method, name, has_checksum, exists: self.objects.contains_key(name) };
+        let range = header(head, "range: bytes=").and_then(|range| range.split_once('-'));
+        let request = Request {
+            method,
+            name,
+            has_checksum,
+            has_range: range.is_some(),
+            exists: self.objects.contains_key(name),
+        };
         // A proxy's static page has an ETag too.
         let plain = |(status, text): (u16, String)| (status, "ETag: \"1\"\r\n".to_owned(), text.into_bytes());
         if let Some(response) = self.interceptor.as_ref().and_then(|intercept| intercept(&request)) {
@@ -119,15 +155,14 @@ impl State {
             "PUT" => self.write(name, body),
             "DELETE" => self.delete(name),
             _ => {
-                let Some(bytes) = self.read(name) else {
+                let Some(Object { bytes, headers, class, .. }) = self.objects.get(name) else {
                     return Ok(plain(s3_error(404, "NoSuchKey", "There is no such key")));
                 };
-                let Some((first, last)) =
-                    header(head, "range: bytes=").and_then(|range| range.split_once('-'))
-                else {
-                    return Ok((200, String::new(), bytes));
-                };
-                let range = format!("Content-Range: bytes {first}-{last}/{}\r\n", bytes.len());
+                if *class == Class::Archived && method == "GET" {
+                    return Ok(plain(s3_error(403, "InvalidObjectState", "The object is archived")));
+                }
+                let Some((first, last)) = range else { return Ok((200, headers.clone(), bytes.clone())) };
+                let range = format!("{headers}Content-Range: bytes {first}-{last}/{}\r\n", bytes.len());
                 let (first, last): (usize, usize) = (first.parse()?, last.parse()?);
                 return Ok((206, range, bytes.get(first..=last).context("beyond the end")?.to_vec()));
             }
@@ -137,7 +172,7 @@ impl State {
 
     fn list(&self, prefix: &str, is_delimited: bool) -> String {
         let mut entries = (String::new(), BTreeSet::new());
-        for (name, (bytes, at)) in &self.objects {
+        for (name, Object { bytes, modified: at, class, .. }) in &self.objects {
             let Some(rest) = name.strip_prefix(prefix) else { continue };
             if let Some((directory, _)) = rest.split_once('/').filter(|_| is_delimited) {
                 let prefix = format!("<Prefix>{PREFIX}/{prefix}{directory}/</Prefix>");
@@ -147,8 +182,10 @@ impl State {
             let (date, (hour, minute, second, milli), size) = (at.date(), at.to_hms_milli(), bytes.len());
             let (year, month, day) = (date.year(), u8::from(date.month()), date.day());
             let at = format!("{year}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{milli:03}Z");
+            let class = if *class == Class::Standard { "STANDARD" } else { "GLACIER" };
             entries.0 += &format!(
-                "<Contents><Key>{PREFIX}/{name}</Key><Size>{size}</Size><LastModified>{at}</LastModified></Contents>"
+                "<Contents><Key>{PREFIX}/{name}</Key><Size>{size}</Size><LastModified>{at}</LastModified>\
+                 <ETag>&quot;1&quot;</ETag><StorageClass>{class}</StorageClass></Contents>"
             );
         }
         format!("<ListBucketResult>{}{}</ListBucketResult>", entries.0, String::from_iter(entries.1))

@@ -16,15 +16,13 @@ use bytes::Bytes;
 use futures::TryStreamExt;
 use http::StatusCode;
 use object_store::path::Path;
-use object_store::{ObjectStore, ObjectStoreExt, PutPayload};
+use object_store::{GetOptions, ObjectStore, ObjectStoreExt, PutPayload};
 
-use self::response::Rejection;
+pub use self::response::Retention;
+use self::response::{ARCHIVED, Rejection};
 pub(crate) use self::s3::Bucket;
 use crate::progress::slowest;
 use crate::{Error, InvalidSettings, Location, Object, Settings};
-
-/// The beginning of an object that [`Backend::read_start`] returns.
-const START_BYTES_MAX: u64 = 4096;
 
 /// Whether the caller writes objects with this path, or below it if it ends with a slash.
 pub(crate) type IsOwn = fn(&str) -> bool;
@@ -38,6 +36,8 @@ pub struct Listed {
     pub bytes: u64,
     /// When it was stored, by the store's clock.
     pub modified: SystemTime,
+    /// Whether its storage class allows reads only from a temporary copy, which someone must request first.
+    pub is_archived: bool,
 }
 
 pub(crate) enum Backend {
@@ -104,15 +104,18 @@ impl Backend {
         found.bytes().await.map_err(|error| failure(&error))
     }
 
-    /// Reads the beginning of an object, or all of a short one.
-    pub(crate) async fn read_start(&self, object: &Listed) -> Result<Bytes, Error> {
-        if object.bytes <= START_BYTES_MAX {
-            return self.get(&object.name, START_BYTES_MAX).await;
-        }
-        match self.store().await?.get_range(&Path::from(object.name.as_str()), 0..START_BYTES_MAX).await {
-            Ok(bytes) => Ok(bytes),
-            Err(error) => Err(self.failure_of(&object.name, error).await),
-        }
+    /// Reads the first `bytes` of an object that has at least so many.
+    pub(crate) async fn read_start(&self, name: &str, bytes: u64) -> Result<(Bytes, Retention), Error> {
+        // No range is valid for an empty object.
+        let options = GetOptions::new().with_range((bytes > 0).then_some(0..bytes));
+        let found = match self.store().await?.get_opts(&Path::from(name), options).await {
+            Ok(found) => found,
+            Err(error) => return Err(self.failure_of(name, error).await),
+        };
+        let retention = found.extensions.get::<Retention>().cloned().unwrap_or_default();
+        let start =
+            if bytes > 0 { found.bytes().await.map_err(|error| failure(&error))? } else { Bytes::new() };
+        Ok((start, retention))
     }
 
     /// How long a transfer of this size may show no progress. A file system's calls show none.
@@ -155,6 +158,7 @@ impl Backend {
             name: found.location.into(),
             bytes: found.size,
             modified: found.last_modified.into(),
+            is_archived: found.e_tag.as_deref() == Some(ARCHIVED),
         });
         let mut listed: Vec<Listed> = listed.try_collect().await.map_err(|error| failure(&error))?;
         listed.retain(|found| is_own(&found.name));

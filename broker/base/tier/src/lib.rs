@@ -25,8 +25,8 @@ mod settings;
 mod tier;
 mod window;
 
-pub use backend::Listed;
 pub use backend::files::Files;
+pub use backend::{Listed, Retention};
 pub use cache::{Fetch, Hit};
 pub use error::{Error, InvalidSettings};
 pub use format::{Frame, Object, ObjectBuilder, ObjectLayout};

@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use super::scrub::scrub;
 use crate::cluster::Api;
 use crate::cut::{Beginning, Cut};
-use crate::error::readable;
+use crate::error::usable;
 use crate::format::{self, Checkpoint, List, Segment, SegmentData, StreamIndex};
 use crate::key::random;
 use crate::repository::CONCURRENT_REQUESTS;
@@ -130,7 +130,7 @@ impl Capture<'_> {
             "a backup's segments are in order, and do not overlap"
         );
         index.through = index.head.last_seq;
-        Ok(index.messages() == index.head.messages && readable(scrub(repository, index).await)?.is_some())
+        Ok(index.messages() == index.head.messages && usable(scrub(repository, index).await)?.is_some())
     }
 
     /// Takes the pages before the messages. Returns the first of the others.

@@ -156,7 +156,7 @@ impl Run<'_> {
         let fill = async |name: &str, step: &Step| {
             let readers = readers.get(name).map_or(&[][..], Vec::as_slice);
             self.fill(api, step, readers).await.map_err(|error| match error {
-                error @ Error::Damaged { .. } if !step.replaces || step.is_staged() => error,
+                error if error.is_unusable() && (!step.replaces || step.is_staged()) => error,
                 error if error.ends_command() || !step.replaces => error,
                 error if step.is_staged() => Error::Refused(not_created(&error)),
                 error => Error::Refused(format!(
@@ -232,7 +232,7 @@ impl<'a> Work<'a> {
         for (name, result) in tasks.buffer_unordered(CONCURRENT_STREAMS).try_collect::<Vec<_>>().await? {
             match result {
                 Ok(value) => drop(done.insert(name, value)),
-                Err(error @ Error::Damaged { .. }) => {
+                Err(error) if error.is_unusable() => {
                     self.damaged.insert(name);
                     self.fail(name, format!("{error}; {}", salvage::ADVICE));
                 }

@@ -16,7 +16,7 @@ use super::removals::Evidence;
 use super::saved::{Backups, Piece, Saved};
 use super::{Options, histories};
 use crate::damage::Findings;
-use crate::error::readable;
+use crate::error::usable;
 use crate::format::{self, Manifest, StreamEntry, StreamIndex};
 use crate::{Error, Repository};
 
@@ -225,13 +225,13 @@ impl Point {
         let is_intact = |cut: &Cut| self.findings.check(cut.index.parts()).is_ok();
         let Some(last) = cuts.last().filter(|last| !is_intact(last)) else { return Ok(None) };
         for (id, manifest) in &self.later {
-            let Some(manifest) = readable(manifest.get_or_try_init(|| repository.manifest(id)).await)? else {
+            let Some(manifest) = usable(manifest.get_or_try_init(|| repository.manifest(id)).await)? else {
                 continue;
             };
             let Some(entry) = manifest.account(account).and_then(|streams| streams.stream(&last.name)) else {
                 continue;
             };
-            let Some(cut) = readable(Cut::read(repository, entry, last.backup, manifest).await)? else {
+            let Some(cut) = usable(Cut::read(repository, entry, last.backup, manifest).await)? else {
                 continue;
             };
             if is_intact(&cut) {

@@ -4,7 +4,7 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use levee_protocol::feed::Runs;
 
 use super::saved::{Piece, Saved};
-use crate::error::readable;
+use crate::error::usable;
 use crate::format::{self, List, Part, StreamIndex};
 use crate::{CONCURRENT_STREAMS, Error, Repository};
 
@@ -38,7 +38,7 @@ impl Saved {
     /// Reads all parts, so that the plan is exact, drops the damaged ones, and sets [`Self::skipped`].
     pub(super) async fn skip_damaged(&mut self, repository: &Repository) -> Result<(), Error> {
         let reads = futures::stream::iter(std::mem::take(&mut self.pieces))
-            .map(async |piece| readable(piece.read(repository).await).map(|read| (piece, read.is_some())));
+            .map(async |piece| usable(piece.read(repository).await).map(|read| (piece, read.is_some())));
         for (piece, is_good) in reads.buffered(CONCURRENT_STREAMS).try_collect::<Vec<_>>().await? {
             if is_good {
                 self.pieces.push(piece);
@@ -85,27 +85,27 @@ async fn best_copy(
 ) -> Result<Option<(Vec<Piece>, Runs)>, Error> {
     let mut copies: Vec<Vec<Piece>> = sources.iter().map(|source| piece.copy_in(*source)).collect();
     copies.retain(|copy| !copy.is_empty());
-    if copies.is_empty() || readable(piece.read(repository).await)?.is_some() {
+    if copies.is_empty() || usable(piece.read(repository).await)?.is_some() {
         return Ok(None);
     }
-    let Some(live) = readable(repository.live(&piece.segment).await)? else { return Ok(None) };
+    let Some(live) = usable(repository.live(&piece.segment).await)? else { return Ok(None) };
     let (wanted, mut best) = (piece.among(&live), None::<(Vec<Piece>, Runs)>);
     for copy in copies {
-        let (mut usable, mut lost) = (Vec::new(), wanted.clone());
+        let (mut good, mut lost) = (Vec::new(), wanted.clone());
         for other in copy {
             // It must not bring back a message that the piece no longer had.
-            if let Some((_, has)) = readable(other.read(repository).await)?
+            if let Some((_, has)) = usable(other.read(repository).await)?
                 && has.without(&wanted).is_empty()
             {
                 lost = lost.without(&has);
-                usable.push(other);
+                good.push(other);
             }
         }
         if lost.is_empty() {
-            return Ok(Some((usable, lost)));
+            return Ok(Some((good, lost)));
         }
         if lost.count() < best.as_ref().map_or(&wanted, |(_, least)| least).count() {
-            best = Some((usable, lost));
+            best = Some((good, lost));
         }
     }
     Ok(best)
@@ -119,7 +119,7 @@ fn describe(count: u64, (first, last): (u64, u64)) -> String {
 async fn drop_damaged(repository: &Repository, lists: &mut Vec<Part>) -> Result<bool, Error> {
     let count = lists.len();
     for part in std::mem::take(lists) {
-        lists.extend(readable(repository.get::<List>(&part).await)?.map(|_| part));
+        lists.extend(usable(repository.get::<List>(&part).await)?.map(|_| part));
     }
     Ok(lists.len() < count)
 }

@@ -286,7 +286,8 @@ impl Saved {
             }
             self.live = live.into_iter().collect();
             if self.is_selected {
-                repository.check_present(self.segments().flat_map(Segment::parts).chain(self.cut.parts()))?;
+                let parts = self.segments().flat_map(Segment::parts).chain(self.cut.parts());
+                repository.check_readable(parts).await?;
                 self.expired = self.count_expired(repository, Timestamp(now)).await?;
                 for part in &self.cut.consumers {
                     for consumer in repository.get::<List>(part).await?.consumers {

@@ -82,7 +82,12 @@ fn visit(
             directories.push(name.to_owned());
         } else if found.is_file() && is_own_file {
             if upload.is_none() {
-                listed.push(Listed { name: name.to_owned(), bytes: found.len(), modified });
+                listed.push(Listed {
+                    name: name.to_owned(),
+                    bytes: found.len(),
+                    modified,
+                    is_archived: false,
+                });
             } else if modified.elapsed().is_ok_and(|age| age > ABANDONED_AFTER)
                 && let Err(error) = fs::remove_file(&path)
             {

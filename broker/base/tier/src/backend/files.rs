@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use object_store::ObjectStore;
 
-use super::{Backend, Bucket, IsOwn, Listed};
+use super::{Backend, Bucket, IsOwn, Listed, Retention};
 use crate::progress::unless_stalled;
 use crate::{Error, InvalidSettings, Settings};
 
@@ -54,9 +54,16 @@ impl Files {
         unless_stalled(SILENCE_MAX + unseen, self.backend.get(name, bytes_max)).await
     }
 
-    /// Reads the first 4 KiB of an object, or all of a shorter one.
-    pub async fn get_start(&self, object: &Listed) -> Result<Bytes, Error> {
-        unless_stalled(SILENCE_MAX, self.backend.read_start(object)).await
+    /// Reads the first `bytes` of an object that has at least so many. Only a read shows that the store returns an object: it
+    /// also lists those that are archived or denied, and answers a `HEAD` for archived ones.
+    pub async fn get_start(&self, name: &str, bytes: u64) -> Result<(Bytes, Retention), Error> {
+        unless_stalled(SILENCE_MAX, self.backend.read_start(name, bytes)).await
+    }
+
+    /// Whether the store has accepted an upload only with a checksum, as a bucket with Object Lock does.
+    #[must_use]
+    pub fn wants_checksums(&self) -> bool {
+        matches!(&self.backend, Backend::S3(bucket) if bucket.wants_checksums())
     }
 
     /// Deletes an object. A missing one is no error.

@@ -3,7 +3,8 @@
 use std::fmt;
 use std::ops::Range;
 
-use http::StatusCode;
+use http::{HeaderMap, StatusCode};
+use levee_protocol::time::Timestamp;
 use object_store::path::Path;
 use quick_xml::Reader;
 use quick_xml::events::Event;
@@ -13,6 +14,35 @@ const TEXT_CHARS_MAX: usize = 400;
 /// The codes with which S3 reports a request that was damaged or delayed on its way, although their status is 400.
 const TRANSIENT_CODES: [&str; 4] =
     ["RequestTimeout", "IncompleteBody", "BadDigest", "XAmzContentSHA256Mismatch"];
+/// The storage classes whose objects can not be read at once. `GLACIER_IR` is not one of them.
+const ARCHIVE_CLASSES: [&str; 2] = ["GLACIER", "DEEP_ARCHIVE"];
+/// Replaces the `ETag` of such an object in a listing, because `object_store` drops the storage class.
+pub(super) const ARCHIVED: &str = "archived";
+
+/// How a bucket keeps an object, as the response to a read shows it.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub struct Retention {
+    /// Whether a deletion only hides it, because the bucket keeps versions.
+    pub is_versioned: bool,
+    /// When its Object Lock ends. S3 shows that only with the permission `s3:GetObjectRetention`.
+    pub locked_until: Option<Timestamp>,
+    /// When a lifecycle rule deletes it, in the store's words.
+    pub expires: Option<String>,
+}
+
+impl Retention {
+    pub(super) fn of(headers: &HeaderMap) -> Self {
+        let header = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
+        let expiry_date =
+            |text: &str| Some(text.split_once("expiry-date=\"")?.1.split_once('"')?.0.to_owned());
+        Self {
+            is_versioned: header("x-amz-version-id").is_some_and(|id| !matches!(id, "" | "null")),
+            locked_until: header("x-amz-object-lock-retain-until-date")
+                .and_then(|text| Timestamp::parse(text).ok()),
+            expires: header("x-amz-expiration").and_then(expiry_date),
+        }
+    }
+}
 
 /// A response with another status than 2xx.
 #[derive(Debug, thiserror::Error)]
@@ -85,7 +115,8 @@ pub(super) fn check_receipt(body: &str) -> Result<(), FalseSuccess> {
 }
 
 /// Corrects a page of a listing for `object_store`. That takes any document for an empty listing, takes the folder object
-/// `a/` for an object `a`, and fails on a key such as `a//b`. Levee writes no such keys, so they are left out.
+/// `a/` for an object `a`, and fails on a key such as `a//b`. Levee writes no such keys, so they are left out. Archived
+/// objects get the tag [`ARCHIVED`].
 pub(super) fn clean_listing(page: &str) -> Result<String, FalseSuccess> {
     if elements(page, |name| name.starts_with("ListBucket") || name == "IsTruncated").next().is_none() {
         return Err(FalseSuccess::NoListing);
@@ -98,12 +129,22 @@ pub(super) fn clean_listing(page: &str) -> Result<String, FalseSuccess> {
     }
     let (mut cleaned, mut copied) = (String::new(), 0);
     for entry in elements(page, |name| matches!(name, "Contents" | "CommonPrefixes")) {
-        if is_foreign(&page[entry.clone()]) {
+        let text = &page[entry.clone()];
+        if let Some(replacement) = if is_foreign(text) { Some(String::new()) } else { tag_if_archived(text) }
+        {
             cleaned.push_str(&page[copied..entry.start]);
+            cleaned.push_str(&replacement);
             copied = entry.end;
         }
     }
     Ok(cleaned + &page[copied..])
+}
+
+fn tag_if_archived(entry: &str) -> Option<String> {
+    text_of(entry, "StorageClass").filter(|class| ARCHIVE_CLASSES.contains(&class.trim()))?;
+    let kept: String =
+        ["Key", "Size", "LastModified"].into_iter().filter_map(|name| element(entry, name)).collect();
+    Some(format!("<Contents>{kept}<ETag>{ARCHIVED}</ETag></Contents>"))
 }
 
 /// Whether an entry of a listing has a name that Levee cannot have written.

@@ -66,12 +66,16 @@ impl Bucket {
         Arc::clone(&self.plain)
     }
 
+    pub(super) fn wants_checksums(&self) -> bool {
+        self.wants_checksums.load(Ordering::Relaxed)
+    }
+
     /// Sends checksums from the first upload on that the store accepts only with one.
     pub(super) async fn put(&self, path: &Path, payload: PutPayload) -> object_store::Result<()> {
         let Some(checksummed) = &self.checksummed else {
             return self.plain.put(path, payload).await.map(drop);
         };
-        if !self.wants_checksums.load(Ordering::Relaxed) {
+        if !self.wants_checksums() {
             match self.plain.put(path, payload.clone()).await {
                 Err(error) if cause(&error).is_some_and(Rejection::may_lack_checksum) => {}
                 put => return put.map(drop),

@@ -14,7 +14,7 @@ use object_store::client::{
     HttpService, ReqwestConnector,
 };
 
-use super::response::{Rejection, check_receipt, clean_listing};
+use super::response::{Rejection, Retention, check_receipt, clean_listing};
 use crate::progress::Progress;
 
 /// An upload reports its progress in pieces of this size.
@@ -59,12 +59,14 @@ impl Transport {
             let kind = if is_retried { HttpErrorKind::Request } else { HttpErrorKind::Unknown };
             return Err(HttpError::new(kind, rejection));
         }
-        let (head, body) = response.into_parts();
+        let (mut head, body) = response.into_parts();
         let checked = if is_upload {
             check_receipt(&text(body, ERROR_BYTES_MAX).await?).map(|()| String::new())
         } else if uri.query().is_some_and(|query| query.contains("list-type=")) {
             clean_listing(&text(body, LISTING_BYTES_MAX).await?)
         } else {
+            // `object_store` passes on a response's extensions, but not these headers.
+            head.extensions.insert(Retention::of(&head.headers));
             return Ok(HttpResponse::from_parts(head, body));
         };
         let body = checked.map_err(|error| HttpError::new(HttpErrorKind::Decode, error))?;

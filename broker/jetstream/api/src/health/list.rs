@@ -142,7 +142,7 @@ fn add_cluster(
 }
 
 fn damaged_backup(Verification { started, damaged }: &Verification) -> Option<Problem> {
-    let cause = || format!("the backup of {started} has missing or corrupt objects: {damaged}");
+    let cause = || format!("the backup of {started} has unreadable, missing or corrupt objects: {damaged}");
     (*damaged > 0).then(|| kinds::BACKUP_DAMAGED.of(Affected::default(), cause()))
 }
 

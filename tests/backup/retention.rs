@@ -1,0 +1,227 @@
+//! Buckets that archive, withhold, lock or keep objects.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use anyhow::{Result, ensure};
+use async_nats::Client;
+use levee_tests::cluster::Cluster;
+use levee_tests::tier::{Class, ObjectStore, object_lock, s3_error};
+use serde_json::{Value, json};
+
+use crate::damage::{add_segment, ids, reports_damage, timer};
+use crate::fixture::{Backups, PROBLEMS, check, contents, create, fill, holds, single, stream, take};
+
+/// A server with the stream `S`, and a bucket for its backups.
+async fn bucket() -> Result<(Cluster, Client, Backups)> {
+    let (cluster, client, _) = single().await?;
+    let backups = Backups::new(ObjectStore::imitation()?, &cluster);
+    create(&client, "S", json!({})).await?;
+    Ok((cluster, client, backups))
+}
+
+/// Refuses to return the objects whose names begin with `prefix`.
+fn deny(backups: &Backups, prefix: &str) -> Result<()> {
+    let prefix = prefix.to_owned();
+    backups.store.intercept(move |request| {
+        (request.method == "GET" && request.name.starts_with(&prefix))
+            .then(|| s3_error(403, "AccessDenied", ""))
+    })
+}
+
+#[tokio::test]
+async fn no_backup_builds_on_an_archived_part_and_a_prune_deletes_it() -> Result<()> {
+    for class in [Class::Archived, Class::Restored] {
+        let (cluster, client, backups) = bucket().await?;
+        let archived = add_segment(&client, &backups, "S.a").await?;
+        add_segment(&client, &backups, "S.b").await?;
+        backups.store.set_class(&archived, class)?;
+        backups.fails("list", PROBLEMS, "the bucket has archived it").await?;
+
+        let backup = backups.ok("create").await?;
+
+        ensure!(backup["warnings"].to_string().contains("can not be read"), "{backup}");
+        backups.ok("verify").await?;
+        let listed = backups.fails("list", PROBLEMS, &archived).await?;
+        ensure!(listed["backups"][2]["id"] == backup["id"] && listed["backups"][2]["unreadable"].is_null());
+        assert_eq!(backups.ok("prune --keep-last 3").await?["unreadable_parts"], 1);
+        assert_eq!(timer(&backups).await?, Some(0));
+        ensure!(!backups.below("parts/")?.contains_key(&archived) && !reports_damage(&cluster).await?);
+        backups.ok("list").await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_restore_names_an_archived_part_in_its_plan_and_uses_a_temporary_copy() -> Result<()> {
+    let (_cluster, client, backups) = bucket().await?;
+    create(&client, "OTHER", json!({})).await?;
+    let archived = add_segment(&client, &backups, "S.a").await?;
+    add_segment(&client, &backups, "S.b").await?;
+    let expected = contents(&client, "S").await?;
+    backups.store.set_class(&archived, Class::Archived)?;
+
+    for words in ["verify", "restore --overwrite --dry-run", "restore --overwrite --delete-first --stream S"]
+    {
+        backups.fails(words, PROBLEMS, "restore it from the archive").await?;
+    }
+    check(&client, "S", &expected).await?;
+    backups.fails("restore --stream S --as REST --skip-damaged", PROBLEMS, "sequences 1 to 16").await?;
+    holds(&client, "REST", 16).await?;
+
+    backups.store.set_class(&archived, Class::Restored)?;
+    stream(&client, "DELETE", "S", Value::Null).await?;
+    backups.ok("restore --stream S --no-gap").await?;
+    check(&client, "S", &expected).await
+}
+
+#[tokio::test]
+async fn no_backup_builds_on_a_part_of_any_kind_that_is_denied() -> Result<()> {
+    let (_cluster, client, backups) = bucket().await?;
+    fill(&client, "S.a", 1).await?;
+    take(&client, "S", true).await?;
+    backups.create().await?;
+    let parts = backups.below("parts/")?;
+    assert_eq!(parts.len(), 3, "a segment, a list of consumers and an index");
+
+    for name in parts.into_keys() {
+        // As with a file of another user, or an object under a disabled key, a new one of this name can be read.
+        let is_replaced = AtomicU64::new(0);
+        backups.store.intercept(move |request| {
+            let puts = is_replaced
+                .fetch_add(u64::from(request.method == "PUT" && request.name == name), Ordering::Relaxed);
+            (request.method == "GET" && request.name == name && puts == 0)
+                .then(|| s3_error(403, "AccessDenied", ""))
+        })?;
+        backups.create().await?;
+        backups.ok("verify").await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_refusal_of_everything_is_no_damage_and_a_finding_ends_with_its_cause() -> Result<()> {
+    let (_cluster, client, backups) = bucket().await?;
+    let part = add_segment(&client, &backups, "S.a").await?;
+    let reads = AtomicU64::new(0);
+    backups.store.intercept(move |request| {
+        let has_expired =
+            reads.fetch_add(u64::from(request.name.starts_with("parts/")), Ordering::Relaxed) > 0;
+        (has_expired || request.name.starts_with("parts/")).then(|| s3_error(403, "ExpiredToken", ""))
+    })?;
+    backups.fails("verify", 1, "ExpiredToken").await?;
+    ensure!(backups.below("damaged/")?.is_empty());
+
+    deny(&backups, &part)?;
+    backups.fails("verify", PROBLEMS, "AccessDenied").await?;
+    backups.fails("list", PROBLEMS, &part).await?;
+    backups.store.intercept(|_| None)?;
+    backups.ok("verify").await?;
+
+    backups.ok("list").await?;
+    assert_eq!(backups.create().await?, 0);
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_status_warns_while_no_backup_can_be_read() -> Result<()> {
+    let (cluster, client, backups) = bucket().await?;
+    add_segment(&client, &backups, "S.a").await?;
+    deny(&backups, "parts/")?;
+
+    backups.fails("create", 1, "which it has just accepted").await?;
+
+    ensure!(reports_damage(&cluster).await? && ids(&backups).await?.len() == 1);
+    backups.store.intercept(|_| None)?;
+    backups.create().await?;
+    ensure!(!reports_damage(&cluster).await?);
+    backups.ok("verify").await.map(drop)
+}
+
+#[tokio::test]
+async fn a_backup_downloads_no_segment_to_check_it() -> Result<()> {
+    let (_cluster, client, backups) = bucket().await?;
+    for _ in 0..3 {
+        add_segment(&client, &backups, "S.a").await?;
+    }
+    let counts = Arc::new([AtomicU64::new(0), AtomicU64::new(0)]);
+    let counted = Arc::clone(&counts);
+    backups.store.intercept(move |request| {
+        let is_read = request.method == "GET" && request.name.starts_with("parts/");
+        counted[usize::from(request.has_range)].fetch_add(u64::from(is_read), Ordering::Relaxed);
+        None
+    })?;
+
+    assert_eq!(backups.create().await?, 0);
+
+    // The index whole. The first bytes of the segments, of the index, and of the oldest part for its lock.
+    assert_eq!(counts.each_ref().map(|count| count.load(Ordering::Relaxed)), [1, 5]);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_prune_reports_an_archived_object_that_may_not_be_a_part_and_deletes_the_rest() -> Result<()> {
+    let (_cluster, client, backups) = bucket().await?;
+    let purged = add_segment(&client, &backups, "S.a").await?;
+    stream(&client, "PURGE", "S", Value::Null).await?;
+    backups.create().await?;
+    let foreign = ["backups/20200101T000000.000Z", "parts/01/0123456789abcdef0123456789abcdef"];
+    for name in foreign {
+        backups.store.write(name, b"of another program")?;
+        backups.store.set_class(name, Class::Archived)?;
+    }
+
+    let pruned = backups.fails("prune --keep-last 1", PROBLEMS, "left").await?;
+
+    assert_eq!(pruned["left"], json!(foreign));
+    let objects = backups.store.objects()?;
+    ensure!(!objects.contains_key(&purged) && foreign.iter().all(|name| objects.contains_key(*name)));
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_backup_says_how_long_the_bucket_protects_its_parts() -> Result<()> {
+    let (_cluster, client, backups) = bucket().await?;
+    let warns = async |words: &str, text: &str| {
+        let backup = backups.ok(words).await?;
+        ensure!(backup["warnings"].to_string().contains(text), "{backup}");
+        Ok(())
+    };
+    let (past, future) = ("2020-01-01T00:00:00Z", "2200-01-01T00:00:00Z");
+    let lock =
+        |until: &str| backups.store.set_headers(&[&format!("x-amz-object-lock-retain-until-date: {until}")]);
+    fill(&client, "S.a", 1).await?;
+    assert_eq!(backups.ok("create").await?["warnings"], Value::Null);
+
+    backups.store.intercept(object_lock)?;
+    warns("create", "allow s3:GetObjectRetention").await?;
+    lock(past)?;
+    warns("create", "have no Object Lock").await?;
+    backups.ok("create --full").await?;
+    lock(future)?;
+    fill(&client, "S.a", 1).await?;
+    warns("create", &format!("Object Lock ended at {past}")).await?;
+    let backup = backups.ok("create --full").await?;
+    assert_eq!([&backup["locked_until"], &backup["warnings"]], [&json!(future), &Value::Null]);
+
+    backups
+        .store
+        .set_headers(&[r#"x-amz-expiration: expiry-date="Fri, 21 Dec 2040 00:00:00 GMT", rule-id="old""#])?;
+    warns("create --full", "deletes a part of this backup on Fri, 21 Dec 2040").await
+}
+
+#[tokio::test]
+async fn a_prune_says_that_a_versioned_bucket_keeps_what_it_deletes() -> Result<()> {
+    let (_cluster, client, backups) = bucket().await?;
+    add_segment(&client, &backups, "S.a").await?;
+
+    for (version, is_versioned) in [("null", false), ("3HL4kqtJ", true)] {
+        backups.store.set_headers(&[&format!("x-amz-version-id: {version}")])?;
+        backups.create().await?;
+
+        let (code, text) = backups.at_terminal("prune --keep-last 1", "").await?;
+
+        ensure!(code == Some(0) && text.contains("noncurrent versions") == is_versioned, "{text}");
+    }
+    Ok(())
+}
