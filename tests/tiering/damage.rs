@@ -1,7 +1,7 @@
 //! `levee scrub` finds missing and corrupt objects, and `levee skip` gives up exactly their messages.
 
 use anyhow::{Context as _, Result, ensure};
-use levee_tests::tier::ObjectStore;
+use levee_tests::tier::{Class, ObjectStore};
 use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::{Value, json};
 
@@ -52,4 +52,28 @@ async fn a_scrub_finds_missing_and_corrupt_objects_and_skip_removes_only_their_m
         expect(&["scrub", "--tier"], 0, "No corruption found").await.map(|_| Some(()))
     })
     .await
+}
+
+#[tokio::test]
+async fn an_archived_object_is_reported_before_a_client_needs_it_and_is_never_given_up() -> Result<()> {
+    let mut tiered = Tiered::start(ObjectStore::imitation()?, 1).await?;
+    let stream = tiered.filled("S").await?;
+    let name = tiered.settled_objects(stream).await?.remove(0);
+    tiered.store.set_class(&name, Class::Archived)?;
+
+    let (code, output) = run(&tiered.cluster, 0, &["scrub"]).await?;
+    ensure!(code != 0 && output.contains("InvalidObjectState"), "{code}: {output}");
+    // A new leader compares the listing with its manifest.
+    tiered.cluster.kill(0)?;
+    tiered.restart(0).await?;
+    tiered.stream("S").reports("InvalidObjectState").await?;
+    let (_, output) = run(&tiered.cluster, 0, &["skip", "S", "--yes"]).await?;
+    ensure!(output.contains("is known to be lost"), "{output}");
+
+    tiered.store.set_class(&name, Class::Restored)?;
+    wait_until("the report ends", PATIENCE, async || {
+        Ok(tiered.stream("S").tier().await?["error"].as_str().is_none_or(str::is_empty).then_some(()))
+    })
+    .await?;
+    tiered.stream("S").check_replay(1..=COUNT).await
 }

@@ -4,7 +4,7 @@
 //! however old this replica's state is, and also if this node no longer leads. But it holds only for this cluster's log, so
 //! an object is deleted only after a grace period in which no other cluster has claimed it (broker/design/tiering.md).
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use levee_replica::stream::Replica;
 use levee_replica::tier_ownership::Ownership;
 use levee_runtime::blocking::run_blocking;
 use levee_storage::Failpoint;
-use levee_tier::{Error, Tier};
+use levee_tier::{Error, Listed, Tier};
 use tokio::time::Instant;
 
 use super::Shared;
@@ -111,7 +111,7 @@ async fn delete_garbage(
     Ok(())
 }
 
-/// Compares the stream's directory with its manifest. Also records the objects that the tier has lost.
+/// Compares the stream's directory with its manifest. Also records the objects that the tier has lost or archived.
 async fn find_orphans(replica: &Replica, tier: &Tier) -> Result<Vec<ObjectId>, Error> {
     let (directory, epoch) =
         replica.read(|machine, _| (machine.tier().directory().to_owned(), machine.tier().epoch()));
@@ -119,13 +119,15 @@ async fn find_orphans(replica: &Replica, tier: &Tier) -> Result<Vec<ObjectId>, E
         return Ok(Vec::new());
     }
     let listed = tier.list(&directory).await?;
-    let (orphans, lost) = run_blocking(|| {
-        let listed = listed.iter().filter_map(|listed| {
-            let id = ObjectId::parse(listed.name.strip_prefix(directory.as_str())?.strip_prefix('/')?)?;
-            (id.epoch < epoch).then_some((id, listed.bytes))
-        });
+    let id_of =
+        |listed: &Listed| ObjectId::parse(listed.name.strip_prefix(directory.as_str())?.strip_prefix('/')?);
+    let (orphans, lost, in_archive) = run_blocking(|| {
+        let archived: HashSet<ObjectId> =
+            listed.iter().filter(|one| one.is_archived).filter_map(id_of).collect();
+        let listed =
+            listed.iter().filter_map(|one| Some((id_of(one).filter(|id| id.epoch < epoch)?, one.bytes)));
         let mut orphans: HashMap<ObjectId, u64> = listed.collect();
-        let (mut from, mut lost) = (Some(Seq::NONE), Vec::new());
+        let (mut from, mut lost, mut in_archive) = (Some(Seq::NONE), Vec::new(), Vec::new());
         while let Some(seq) = from.take() {
             replica.read(|machine, _| {
                 for object in machine.tier().objects_from(seq).take(ENTRIES_PER_STEP.get()) {
@@ -133,11 +135,13 @@ async fn find_orphans(replica: &Replica, tier: &Tier) -> Result<Vec<ObjectId>, E
                     let found = orphans.remove(&object.id);
                     if object.id.epoch < epoch && found != Some(object.bytes) {
                         lost.push((object.clone(), found));
+                    } else if archived.contains(&object.id) {
+                        in_archive.push(object.first);
                     }
                 }
             });
         }
-        (orphans, lost)
+        (orphans, lost, in_archive)
     });
     if let Some((first, _)) = lost.first() {
         tier.prove_working().await?;
@@ -150,6 +154,12 @@ async fn find_orphans(replica: &Replica, tier: &Tier) -> Result<Vec<ObjectId>, E
     for (object, _) in lost.iter().filter(|(_, bytes)| bytes.is_none()) {
         let missing = Error::Missing(object_path(&directory, object.id));
         replica.tier_reader.damage.record(object, object.first, Err(&missing));
+    }
+    // A temporary copy may make them readable. The replica reports a read that is refused, and repeats it until it succeeds.
+    for seq in in_archive {
+        if replica.verify_tiered(seq).await.is_err_and(|error| !error.is_damage()) {
+            break;
+        }
     }
     Ok(orphans.into_keys().collect())
 }

@@ -87,7 +87,7 @@ async fn verify(
     Ok(())
 }
 
-/// All objects, or those that the store does not list with their size.
+/// All objects, or those that the store does not list with their size, or lists as archived.
 async fn to_download(replica: &Replica, wants_all: bool) -> Result<Vec<TierObject>, Error> {
     let (directory, mut objects): (String, Vec<TierObject>) = replica.read(|machine, _| {
         (machine.tier().directory().to_owned(), machine.tier().objects().values().cloned().collect())
@@ -96,6 +96,7 @@ async fn to_download(replica: &Replica, wants_all: bool) -> Result<Vec<TierObjec
         let listed = tier.list(&directory).await?;
         let sizes: HashMap<&str, u64> = listed
             .iter()
+            .filter(|listed| !listed.is_archived)
             .filter_map(|listed| Some((listed.name.rsplit('/').next()?, listed.bytes)))
             .collect();
         objects.retain(|object| sizes.get(object.id.to_string().as_str()) != Some(&object.bytes));
