@@ -174,7 +174,7 @@ impl Receipt {
         });
         if sites().any(|site| site.pending_rewrites.is_some()) {
             not_erased
-                .push("the replaced objects in the object store, until their grace period ends".to_owned());
+                .push("the replaced objects in the object store, until their grace period ends and any noncurrent versions expire".to_owned());
         }
         let file_systems: BTreeSet<String> = sites()
             .flat_map(|site| &site.replicas)
