@@ -15,9 +15,10 @@ use crate::postgres::within_timeout;
 /// - At a stricter isolation level, a table looks empty to a query that has waited for its rewrite.
 /// - Without `row_security`, a query that a policy would filter fails.
 /// - A query that waits for a lock holds a snapshot, also after its client has given up.
+/// - A backend whose rows do not get through holds its lock until TCP gives up, and no timeout of a statement interrupts it.
 /// - Compiling a query takes longer than running any of these.
 const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED READ ONLY; SET LOCAL row_security = off; \
-                     SET LOCAL lock_timeout = '10s'; SET LOCAL jit = off";
+                     SET LOCAL lock_timeout = '10s'; SET LOCAL tcp_user_timeout = '10s'; SET LOCAL jit = off";
 
 pub(super) type Parameter<'a> = (&'a (dyn ToSql + Sync), Type);
 
