@@ -1,9 +1,12 @@
 """Postgres can withhold rows and notifications without an error. A connector notices, and holds nothing while it waits."""
 
+import asyncio
+import signal
+
 import psycopg
 import pytest
 from pooler import PgBouncer
-from support.harness import until
+from support.harness import TIMEOUT, until
 from support.services import unique
 
 IDENTITY = "bigint GENERATED ALWAYS AS IDENTITY"
@@ -147,6 +150,37 @@ async def test_a_waiting_outbox_holds_no_lock_and_no_snapshot(postgres, streams,
     assert [payload.strip() for payload in await streams.payloads(1000)] == numbers(1000)
 
 
+@pytest.mark.slow
+async def test_an_outbox_whose_link_stalls_within_a_page_keeps_no_lock(postgres, streams, connect):
+    await streams.add()
+    table, writers = postgres.outbox(), []
+    postgres.execute(f"INSERT INTO {table} (payload) SELECT rpad('', 200000) FROM generate_series(0, 255)")
+
+    async def forward(reader, writer, limit):
+        writers.append(writer)
+        while limit > 0 and (data := await reader.read(1 << 16)):
+            writer.write(data)
+            limit -= len(data)
+
+    async def stall(reader, writer):
+        # One connection only, so that no retry takes the lock again.
+        link.close()
+        far_reader, far_writer = await asyncio.open_connection("127.0.0.1", postgres.port)
+        await asyncio.gather(forward(reader, far_writer, 1 << 30), forward(far_reader, writer, 1 << 20))
+
+    link = await asyncio.start_server(stall, "127.0.0.1", 0)
+    connect(
+        **outbox(postgres.url.replace(f":{postgres.port}", f":{link.sockets[0].getsockname()[1]}"), table)
+    )
+    try:
+        await until(lambda: value(postgres, f"{SESSIONS} AND wait_event = 'ClientWrite'"))
+
+        await until(lambda: value(postgres, HOLDERS) == 0)
+    finally:
+        for writer in writers:
+            writer.close()
+
+
 async def test_a_rewrite_hides_no_row_at_a_stricter_default_isolation(postgres, streams, connect):
     await streams.add(max_msgs=1, discard="new")
     table = postgres.outbox()
@@ -204,16 +238,105 @@ async def test_notify_works_through_a_session_pooler_and_stores_no_test_notifica
         assert await instance.metric("errors_total") == 0
 
 
+@pytest.mark.slow
 async def test_a_waiting_notify_lets_go_of_postgres_and_reports_the_loss(postgres, streams, connect):
     await streams.add(max_msgs=1, discard="new")
     instance = connect(**notify(postgres.url))
     await instance.reaches("running")
 
     postgres.execute("SELECT pg_notify('a', rpad(n::text, 7900)) FROM generate_series(0, 8999) n")
+    await until(lambda: "notifications were lost" in instance.log.read_text(), 2 * TIMEOUT)
     await until(lambda: value(postgres, SESSIONS) == 1 and value(postgres, HOLDERS) == 0)
     await streams.update(max_msgs=-1)
 
-    await until(lambda: "notifications were lost" in instance.log.read_text())
     await instance.reaches("running")
     stored = [payload.strip() for payload in await streams.payloads(4000)]
     assert stored == numbers(len(stored))
+
+
+async def waiting_notify(postgres, streams, connect, count, size=1, **more):
+    """Returns an instance that has stored the first of these notifications, and waits for room."""
+    await streams.add(max_msgs=1, discard="new")
+    instance = connect(**notify(postgres.url), **more)
+    await instance.reaches("running")
+    payload = f"n::text || repeat(' ', {size})"
+    postgres.execute(f"SELECT pg_notify('a', {payload}) FROM generate_series(0, {count - 1}) n")
+    await instance.reaches("failing", "maximum messages exceeded")
+    return instance
+
+
+async def stored_numbers(streams, count):
+    return [payload.strip() for payload in await streams.payloads(count)]
+
+
+@pytest.mark.slow
+async def test_a_burst_beyond_the_backlog_waits_in_postgres_during_an_election(postgres, streams, connect):
+    await waiting_notify(postgres, streams, connect, 7000, size=7900)
+    blocked = f"{SESSIONS} AND wait_event = 'ClientWrite'"
+    await until(lambda: value(postgres, blocked))
+    # As long as a server may hold a publish.
+    since = value(postgres, "SELECT now()::text")
+    await until(lambda: value(postgres, f"{blocked} AND now() > timestamptz '{since}' + interval '10s'"))
+
+    await streams.update(max_msgs=-1)
+
+    assert await stored_numbers(streams, 7000) == numbers(7000)
+
+
+async def test_a_stopping_notify_stores_what_it_has_received(postgres, streams, connect):
+    instance = await waiting_notify(postgres, streams, connect, 3000)
+
+    instance.process.send_signal(signal.SIGTERM)
+    await streams.update(max_msgs=-1)
+
+    assert await stored_numbers(streams, 3000) == numbers(3000)
+    assert instance.process.wait(TIMEOUT) == 0 and "[ERR]" not in instance.log.read_text()
+
+
+async def test_notifications_outlast_a_restart_of_the_only_server(postgres, streams, connect, nodes):
+    instance = await waiting_notify(postgres, streams, connect, 50, lease="3s")
+
+    nodes[0].kill()
+    await instance.reaches("failing", "connect to NATS")
+    postgres.execute("SELECT pg_notify('a', n::text) FROM generate_series(50, 99) n")
+    nodes[0].start()
+    await nodes[0].ready()
+    await streams.update(max_msgs=-1)
+
+    assert await stored_numbers(streams, 100) == numbers(100)
+
+
+async def test_a_deposed_notify_reports_its_backlog_and_stores_nothing_twice(postgres, streams, connect):
+    first = await waiting_notify(postgres, streams, connect, 50, lease="3s")
+    second = connect(**notify(postgres.url), lease="3s")
+    first.process.send_signal(signal.SIGSTOP)
+    await second.reaches("running")
+    await streams.update(max_msgs=-1)
+    postgres.execute("NOTIFY a, 'both'")
+    await streams.read(2)
+    second.stop()
+
+    first.process.send_signal(signal.SIGCONT)
+    await until(lambda: "notifications that it had received and not stored" in first.log.read_text())
+    await first.reaches("running")
+    postgres.execute("NOTIFY a, 'last'")
+
+    assert await stored_numbers(streams, 3) == [b"0", b"both", b"last"]
+
+
+@pytest.mark.slow
+async def test_a_busy_notify_keeps_its_connections_from_an_idle_timeout(postgres, streams, connect):
+    await streams.add()
+    instance = connect(**notify(f"{postgres.url}?options=-c%20idle_session_timeout%3D8s"))
+    await instance.reaches("running")
+    sent = 0
+
+    def has_outlasted_the_timeout():
+        nonlocal sent
+        postgres.execute(f"NOTIFY a, '{sent}'")
+        sent += 1
+        return value(postgres, f"{SESSIONS} AND now() > backend_start + interval '10s'") == 2
+
+    await until(has_outlasted_the_timeout)
+
+    assert await streams.payloads(sent) == numbers(sent)

@@ -40,12 +40,14 @@ pub(crate) struct Lease {
 }
 
 impl Lease {
-    /// Stands by until the lease is free, released or expired, and takes it.
+    /// Stands by until the lease is free, released or expired, and takes it. Calls `on_handover` if this instance is not the one
+    /// that held it last.
     pub(crate) async fn acquire(
         mut key: Key,
         instance: &str,
         duration: Duration,
         status: &Status,
+        mut on_handover: impl FnMut(),
     ) -> anyhow::Result<Self> {
         let claim =
             Claim { holder: Some(instance.to_owned()), duration_ms: duration.as_millis().try_into()? };
@@ -54,6 +56,9 @@ impl Lease {
             let current: Option<Claim> = key.read().await?;
             if key.revision() != revision {
                 (revision, unchanged_since) = (key.revision(), Instant::now());
+            }
+            if current.as_ref().is_none_or(|current| current.holder != claim.holder) {
+                on_handover();
             }
             if let Some(Claim { holder: Some(holder), duration_ms }) = current
                 && holder != instance

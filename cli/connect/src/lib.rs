@@ -78,6 +78,7 @@ pub async fn run(
             instance: instance.clone(),
             status: Arc::clone(status),
             stopping: stopping.clone(),
+            listener: tokio::sync::Mutex::default(),
         };
         supervisors.spawn(supervisor.run());
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use async_nats::jetstream::kv;
 use futures::future::BoxFuture;
 use levee_runtime::backoff::Backoff;
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::bucket::{self, Key};
@@ -15,6 +15,7 @@ use crate::context::{Context, stopped};
 use crate::gap::Gap;
 use crate::lease::Lease;
 use crate::nats::Nats;
+use crate::postgres::notify::Listener;
 use crate::raw::OpenInbox;
 use crate::status::Status;
 use crate::{kafka, postgres, redis_stream};
@@ -35,6 +36,8 @@ pub(crate) struct Supervisor {
     pub(crate) instance: String,
     pub(crate) status: Arc<Status>,
     pub(crate) stopping: watch::Receiver<bool>,
+    /// That of a `postgres_notify`. It outlasts a run and a lease, until another instance takes over.
+    pub(crate) listener: Mutex<Option<Listener>>,
 }
 
 impl Supervisor {
@@ -91,7 +94,13 @@ impl Supervisor {
         let client = self.nats.connect(&self.connector.name, "lease").await?;
         let store = bucket::open(&client, &self.settings).await?;
         let key = Key::new(store.clone(), format!("lease.{}", self.connector.name));
-        Ok((store, Lease::acquire(key, &self.instance, self.settings.lease, &self.status).await?))
+        let mut listener = self.listener.lock().await;
+        // The other instance receives the same notifications.
+        let on_handover = || *listener = None;
+        Ok((
+            store,
+            Lease::acquire(key, &self.instance, self.settings.lease, &self.status, on_handover).await?,
+        ))
     }
 
     async fn run_connector(
@@ -136,7 +145,9 @@ impl Supervisor {
             Kind::KafkaSource(spec, mapping) => kafka::source::run(&cx, spec, mapping, position).await,
             Kind::KafkaSink(spec) => kafka::sink::run(&cx, spec, position).await,
             Kind::PostgresOutbox(spec, mapping) => postgres::outbox::run(&cx, spec, mapping, position).await,
-            Kind::PostgresNotify(spec, mapping) => postgres::notify::run(&cx, spec, mapping).await,
+            Kind::PostgresNotify(spec, mapping) => {
+                postgres::notify::run(&cx, spec, mapping, &mut *self.listener.lock().await).await
+            }
             Kind::RedisStream(spec, mapping) => redis_stream::run(&cx, spec, mapping, position).await,
         }
     }

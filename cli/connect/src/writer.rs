@@ -60,6 +60,11 @@ impl Batch {
         Self { lanes, is_arranged: false, unsaved, has_failed: false, backoff: BACKOFF }
     }
 
+    /// How many of its messages are not stored yet.
+    pub(crate) fn remaining(&self) -> usize {
+        self.lanes.iter().map(VecDeque::len).sum()
+    }
+
     fn arrange(&mut self, layout: &Layout) {
         let mut lanes = BTreeMap::<_, Lane>::new();
         let may_split = !self.lanes.iter().flatten().any(|message| layout.is_ambiguous(message));
@@ -125,7 +130,7 @@ impl<'a> Writer<'a> {
             }
             let mut heads = batch.lanes.iter().filter_map(VecDeque::front);
             let may_wait = batch.has_failed || heads.any(|head| head.defect.is_some());
-            let remaining = batch.lanes.iter().map(VecDeque::len).sum();
+            let remaining = batch.remaining();
             if may_wait && remaining < batch.unsaved {
                 batch.unsaved = remaining;
                 return Ok(Some(batch.next_offsets()));

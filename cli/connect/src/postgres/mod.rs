@@ -26,8 +26,9 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
 const BACKLOG_BYTES_MAX: usize = 32 << 20;
 const NOTIFICATION_OVERHEAD: usize = 256;
 /// How long further notifications may wait in Postgres. A backend that can not send them holds a snapshot, which stops vacuum,
-/// and fills the server's queue, after which the application's own `NOTIFY` fails.
-const BACKLOG_TIMEOUT: Duration = Duration::from_secs(5);
+/// and fills the server's queue, after which the application's own `NOTIFY` fails. Neither matters within a minute, which
+/// outlasts an election or a restart, with the writer's timeout and its pause.
+const BACKLOG_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The settings of a connection.
 struct Database<'a> {
@@ -114,11 +115,13 @@ fn with_one_host(all: &Config, index: usize) -> Config {
     one
 }
 
+/// Each with its share of the backlog's memory.
+type Notifications = mpsc::Receiver<(Notification, OwnedSemaphorePermit)>;
+
 /// A connection, which closes when this is dropped.
 struct Session {
     client: Client,
-    /// Each with its share of the backlog's memory.
-    notifications: mpsc::Receiver<(Notification, OwnedSemaphorePermit)>,
+    notifications: Notifications,
     driver: JoinSet<anyhow::Result<()>>,
 }
 
@@ -146,14 +149,14 @@ impl Session {
         ensure!(!is_standby, "the server is a standby; connect to the primary");
         Ok(Self { client, notifications, driver })
     }
+}
 
-    /// Why the notifications have ended.
-    async fn failure(&mut self) -> anyhow::Error {
-        match self.driver.join_next().await {
-            Some(Ok(Err(error))) => error,
-            Some(Err(error)) => error.into(),
-            Some(Ok(Ok(()))) | None => anyhow!("Postgres closed the connection"),
-        }
+/// Waits for the task that passes notifications on, and returns why they have ended.
+async fn failure(driver: &mut JoinSet<anyhow::Result<()>>) -> anyhow::Error {
+    match driver.join_next().await {
+        Some(Ok(Err(error))) => error,
+        Some(Err(error)) => error.into(),
+        Some(Ok(Ok(()))) | None => anyhow!("Postgres closed the connection"),
     }
 }
 
