@@ -165,17 +165,48 @@ async fn a_prune_reports_an_archived_object_that_may_not_be_a_part_and_deletes_t
     let purged = add_segment(&client, &backups, "S.a").await?;
     stream(&client, "PURGE", "S", Value::Null).await?;
     backups.create().await?;
-    let foreign = ["backups/20200101T000000.000Z", "parts/01/0123456789abcdef0123456789abcdef"];
-    for name in foreign {
-        backups.store.write(name, b"of another program")?;
-        backups.store.set_class(name, Class::Archived)?;
-    }
+    let foreign = "parts/01/0123456789abcdef0123456789abcdef";
+    backups.store.write(foreign, b"of another program")?;
+    backups.store.set_class(foreign, Class::Archived)?;
 
     let pruned = backups.fails("prune --keep-last 1", PROBLEMS, "left").await?;
 
-    assert_eq!(pruned["left"], json!(foreign));
+    assert_eq!(pruned["left"], json!([foreign]));
     let objects = backups.store.objects()?;
-    ensure!(!objects.contains_key(&purged) && foreign.iter().all(|name| objects.contains_key(*name)));
+    ensure!(!objects.contains_key(&purged) && objects.contains_key(foreign));
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_prune_deletes_no_part_of_a_backup_whose_manifest_is_denied() -> Result<()> {
+    let (_cluster, client, backups) = bucket().await?;
+    add_segment(&client, &backups, "S.a").await?;
+    backups.ok("create --full").await?;
+    let first = ids(&backups).await?.remove(0);
+    deny(&backups, &format!("backups/{first}"))?;
+
+    backups.fails("prune --keep-last 1", PROBLEMS, "no part was deleted").await?;
+
+    backups.store.intercept(|_| None)?;
+    assert_eq!(backups.ok("verify --all").await?.as_array().map(Vec::len), Some(2));
+    deny(&backups, &format!("backups/{first}"))?;
+    assert_eq!(backups.ok(&format!("prune --remove {first}")).await?["removed_parts"], 2);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_prune_keeps_an_archived_backup_while_no_other_is_intact() -> Result<()> {
+    let (_cluster, client, backups) = bucket().await?;
+    let archived = add_segment(&client, &backups, "S.a").await?;
+    backups.store.set_class(&archived, Class::Archived)?;
+    backups.flip(&add_segment(&client, &backups, "S.b").await?)?;
+    backups.fails("verify", PROBLEMS, "damaged").await?;
+
+    assert_eq!(backups.ok("prune --keep-last 1").await?["removed"], json!([]));
+
+    backups.create().await?;
+    backups.ok("prune --keep-last 1").await?;
+    assert_eq!(ids(&backups).await?.len(), 1);
     Ok(())
 }
 

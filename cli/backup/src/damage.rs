@@ -42,13 +42,13 @@ impl Findings {
         self.0.is_empty()
     }
 
-    /// The first known reason why a backup can not be read: a finding, the listing of the parts, or one of its indexes.
+    /// The first known reason why a backup can not be read: the listing of the parts, a finding, or one of its indexes.
     pub(crate) async fn damage_of(
         &self,
         repository: &Repository,
         manifest: &Manifest,
     ) -> Result<Option<Error>, Error> {
-        let check = |part: &Part| self.check(once(part)).and_then(|()| repository.check_listed(once(part)));
+        let check = |part: &Part| repository.check_listed(once(part)).and_then(|()| self.check(once(part)));
         let checked = async {
             manifest.accounts.iter().flat_map(|account| &account.resources).try_for_each(check)?;
             let indexes =

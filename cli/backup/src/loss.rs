@@ -59,7 +59,8 @@ pub(crate) async fn between(
     }
     for (account, old) in selected(earlier, selects) {
         if let Some(new) = later.account(account).and_then(|account| account.stream(&old.name))
-            && born(repository, old).await? == born(repository, new).await?
+            && let Some(at) = born(repository, old).await?
+            && born(repository, new).await? == Some(at)
         {
             lost -= old.messages;
         }

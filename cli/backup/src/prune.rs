@@ -68,12 +68,11 @@ const fn is_zero(count: &usize) -> bool {
 struct Selection {
     kept: Vec<String>,
     removed: Vec<String>,
-    /// The paths of expired ones that the store does not return.
-    withheld: Vec<String>,
 }
 
 /// Prunes the repository. The rules always keep the latest backup, the latest that left nothing out, the latest such backup
-/// without known damage, and the last one of a lost cluster that has not been restored.
+/// without known damage or else with archived parts, and the last one of a lost cluster that has not been restored. They also keep
+/// those whose manifests the store withholds, because any of them may be one of these.
 pub async fn run(repository: &Repository, options: &Options) -> Result<Pruned, Error> {
     // Nothing proves that the objects at a URL without backups are ours.
     repository.choose(None).await?;
@@ -100,9 +99,9 @@ pub async fn run(repository: &Repository, options: &Options) -> Result<Pruned, E
 /// Only a dry run may be without the lock.
 async fn prune(repository: &Repository, options: &Options, lock: Option<&Lock<'_>>) -> Result<Pruned, Error> {
     let findings = Findings::read(repository).await?;
-    let Selection { kept, removed, withheld } = select(repository, options, &findings).await?;
+    let Selection { kept, removed } = select(repository, options, &findings).await?;
     let is_versioned = repository.is_versioned().await?;
-    let mut pruned = Pruned { kept, removed, left: withheld, is_versioned, ..Pruned::default() };
+    let mut pruned = Pruned { kept, removed, is_versioned, ..Pruned::default() };
     let needed = match needed_parts(repository, &pruned.kept).await {
         Err(error) if error.is_unusable() => {
             if !options.dry_run {
@@ -137,7 +136,6 @@ async fn prune(repository: &Repository, options: &Options, lock: Option<&Lock<'_
 async fn drop_erasures(repository: &Repository) -> Result<(), Error> {
     let (mut erasures, _) = Erasures::read(repository).await?;
     let count = erasures.entries.len();
-    // An expired backup that was left can be restored once the store returns it.
     repository.ids().await?.first().into_iter().for_each(|oldest| erasures.drop_unneeded(oldest));
     if erasures.entries.len() < count { erasures.write(repository).await } else { Ok(()) }
 }
@@ -145,7 +143,7 @@ async fn drop_erasures(repository: &Repository) -> Result<(), Error> {
 /// Frees space on a disk that has none for the lock. It deletes only what no running backup can come to use: that builds on the
 /// latest backup or a checkpoint, and shares no other segment, because segments have random names.
 async fn make_room(repository: &Repository, options: &Options) -> Result<Pruned, Error> {
-    let Selection { mut kept, mut removed, .. } =
+    let Selection { mut kept, mut removed } =
         select(repository, options, &Findings::read(repository).await?).await?;
     if removed.last() > kept.last() {
         kept.extend(removed.pop());
@@ -194,14 +192,18 @@ async fn select(repository: &Repository, options: &Options, findings: &Findings)
     let all = ids.clone();
     ids.retain(|id| !options.remove.contains(id));
     if options.keep_last.is_some() || options.keep_within.is_some() {
-        let (mut complete, mut intact) = (None, None);
+        let (mut complete, mut intact, mut archived) = (None, None, None);
         for id in ids.iter().rev() {
             let Some(manifest) = usable(repository.manifest(id).await)? else { continue };
             if manifest.left_out.is_empty() {
                 complete.get_or_insert_with(|| id.clone());
-                if findings.damage_of(repository, &manifest).await?.is_none() {
-                    intact = Some(id.clone());
-                    break;
+                match findings.damage_of(repository, &manifest).await? {
+                    None => {
+                        intact = Some(id.clone());
+                        break;
+                    }
+                    Some(Error::Withheld { .. }) if archived.is_none() => archived = Some(id.clone()),
+                    Some(_) => {}
                 }
             }
         }
@@ -211,7 +213,7 @@ async fn select(repository: &Repository, options: &Options, findings: &Findings)
             }
             None => None,
         };
-        let needed = [complete, intact, lost.map(|lost| lost.last_good)];
+        let needed = [complete, intact.or(archived), lost.map(|lost| lost.last_good)];
         let recent = ids.split_off(ids.len().saturating_sub(options.keep_last.unwrap_or(1).max(1)));
         let age = |within: Duration| i64::try_from(within.as_nanos()).unwrap_or(i64::MAX);
         let oldest =
@@ -221,7 +223,8 @@ async fn select(repository: &Repository, options: &Options, findings: &Findings)
         });
         ids.extend(recent);
     }
-    let (kept, mut removed): (_, Vec<String>) = all.into_iter().partition(|id| ids.binary_search(id).is_ok());
+    let (mut kept, mut removed): (Vec<String>, Vec<String>) =
+        all.into_iter().partition(|id| ids.binary_search(id).is_ok());
     debug_assert!(kept == ids, "every backup that a rule selects is kept");
     // A rule removes no object that only has the name of a backup.
     let path = |id: &String| format!("{BACKUPS}/{id}");
@@ -231,8 +234,11 @@ async fn select(repository: &Repository, options: &Options, findings: &Findings)
     listed.retain(|found| expired.contains(&found.name));
     let Authorship { own, withheld } = repository.written_by_levee(listed).await?;
     let own: HashSet<String> = own.into_iter().map(|found| found.name).collect();
+    let withheld: HashSet<String> = withheld.into_iter().map(|found| found.name).collect();
+    kept.extend(removed.iter().filter(|id| withheld.contains(&path(id))).cloned());
+    kept.sort();
     removed.retain(|id| options.remove.contains(id) || own.contains(&path(id)));
-    Ok(Selection { kept, removed, withheld: withheld.into_iter().map(|found| found.name).collect() })
+    Ok(Selection { kept, removed })
 }
 
 /// The paths of the parts that these backups, and unfinished ones, refer to. The value is false if one of these backups needs a part
