@@ -4,10 +4,10 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 use levee_tests::client::{api_ok, read_all};
-use levee_tests::tier::files_below;
+use levee_tests::tier::{Class, ObjectStore, files_below};
 use serde_json::{Value, json};
 
-use crate::fixture::{login, messages, publish, single, take};
+use crate::fixture::{Backups, login, messages, publish, single, take};
 
 /// Two backups of account `A`. `S` got `one` to `four` with those ids, and a consumer that acknowledged `one`. Before the
 /// second backup, `two` was deleted. `KEYS` has 200 keys, of which every other one was overwritten by then. There is a bus
@@ -15,9 +15,7 @@ use crate::fixture::{login, messages, publish, single, take};
 #[tokio::test]
 async fn format_1_is_restored() -> Result<()> {
     let (cluster, client, backups) = single().await?;
-    for name in files_below(&stored("format-1")).into_keys() {
-        backups.store.write(&name, &std::fs::read(stored("format-1").join(&name))?)?;
-    }
+    install("format-1", &backups)?;
 
     assert_eq!(backups.ok("verify --all").await?.as_array().map(Vec::len), Some(2));
     assert_eq!(backups.ok("restore").await?["resources"], 2);
@@ -37,6 +35,25 @@ async fn format_1_is_restored() -> Result<()> {
     Ok(())
 }
 
-fn stored(name: &str) -> PathBuf {
-    [env!("CARGO_MANIFEST_DIR"), "backup", name].iter().collect()
+#[tokio::test]
+async fn a_prune_deletes_archived_parts_whose_names_have_no_signature() -> Result<()> {
+    let (cluster, ..) = single().await?;
+    let backups = Backups::new(ObjectStore::imitation()?, &cluster);
+    install("format-1", &backups)?;
+    // Only the first backup needs these.
+    for name in ["parts/3f/3fb1a3e4bd22aa165b1180ac31e42d5c", "parts/4d/4dafd4abf790e6cb73ce59f8cbfb9877"] {
+        backups.store.set_class(name, Class::Archived)?;
+    }
+
+    assert_eq!(backups.ok("prune --keep-last 1").await?["removed_parts"], 2);
+
+    backups.ok("verify --all").await.map(drop)
+}
+
+fn install(format: &str, backups: &Backups) -> Result<()> {
+    let stored: PathBuf = [env!("CARGO_MANIFEST_DIR"), "backup", format].iter().collect();
+    for name in files_below(&stored).into_keys() {
+        backups.store.write(&name, &std::fs::read(stored.join(&name))?)?;
+    }
+    Ok(())
 }

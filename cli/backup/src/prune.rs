@@ -70,6 +70,14 @@ struct Selection {
     removed: Vec<String>,
 }
 
+/// The parts that only removed backups refer to.
+#[derive(Default)]
+struct Freed {
+    segments: HashSet<Part>,
+    /// Those that are named after their content.
+    others: HashSet<Part>,
+}
+
 /// Prunes the repository. The rules always keep the latest backup, the latest that left nothing out, the latest such backup
 /// without known damage or else with archived parts, and the last one of a lost cluster that has not been restored. They also keep
 /// those whose manifests the store withholds, because any of them may be one of these.
@@ -116,8 +124,19 @@ async fn prune(repository: &Repository, options: &Options, lock: Option<&Lock<'_
     };
     let mut garbage = repository.objects(PARTS).await?;
     garbage.retain(|found| !needed.contains_key(&found.name));
-    let Authorship { own: garbage, withheld } = repository.written_by_levee(garbage).await?;
-    pruned.left.extend(withheld.into_iter().map(|found| found.name));
+    let Authorship { own: mut garbage, withheld } = repository.written_by_levee(garbage).await?;
+    if !withheld.is_empty() {
+        // The names of earlier releases have no signature, but what a backup refers to is ours.
+        let Freed { segments, others } = freed_by(repository, &pruned.removed, &needed).await?;
+        let freed: HashSet<String> = segments.iter().chain(&others).map(Part::path).collect();
+        for found in withheld {
+            if freed.contains(&found.name) {
+                garbage.push(found);
+            } else {
+                pruned.left.push(found.name);
+            }
+        }
+    }
     if !options.dry_run {
         delete(repository, lock, manifests(&pruned.removed)).await?;
         delete(repository, lock, garbage.iter().map(|found| found.name.clone()).collect()).await?;
@@ -149,20 +168,37 @@ async fn make_room(repository: &Repository, options: &Options) -> Result<Pruned,
         kept.extend(removed.pop());
     }
     let needed = needed_parts(repository, &kept).await.map_err(of_unknown_needs)?;
-    let (mut indexes, mut segments) = (HashSet::new(), HashSet::new());
-    for id in &removed {
-        let manifest = usable(repository.manifest(id).await)?.unwrap_or_default();
-        indexes.extend(manifest.streams().map(|stream| stream.index.clone()));
-    }
-    for part in indexes.iter().filter(|part| !needed.contains_key(&part.path())) {
-        let index = usable(repository.index(part).await)?.unwrap_or_default();
-        segments.extend(index.segments.into_iter().map(|segment| segment.data));
-    }
-    segments.retain(|part| !needed.contains_key(&part.path()));
+    let segments = freed_by(repository, &removed, &needed).await?.segments;
     delete(repository, None, manifests(&removed)).await?;
     delete(repository, None, segments.iter().map(Part::path).collect()).await?;
     let removed_bytes = segments.iter().map(|part| part.bytes).sum();
     Ok(Pruned { kept, removed, removed_parts: segments.len(), removed_bytes, ..Pruned::default() })
+}
+
+/// The parts of the `removed` backups that are not `needed`, as far as their manifests and indexes can be read.
+async fn freed_by(
+    repository: &Repository,
+    removed: &[String],
+    needed: &HashMap<String, bool>,
+) -> Result<Freed, Error> {
+    let (mut indexes, mut freed) = (HashSet::<Part>::new(), Freed::default());
+    for id in removed {
+        let manifest = usable(repository.manifest(id).await)?.unwrap_or_default();
+        indexes.extend(manifest.streams().map(|stream| stream.index.clone()));
+        freed.others.extend(manifest.accounts.into_iter().filter_map(|account| account.resources));
+    }
+    indexes.retain(|part| !needed.contains_key(&part.path()));
+    for part in indexes {
+        let index = usable(repository.index(&part).await)?.unwrap_or_default();
+        for segment in index.segments {
+            freed.segments.insert(segment.data);
+            freed.others.extend(segment.live_part);
+        }
+        freed.others.extend(index.consumers.into_iter().chain(index.removed_ids).chain([part]));
+    }
+    freed.segments.retain(|part| !needed.contains_key(&part.path()));
+    freed.others.retain(|part| !needed.contains_key(&part.path()));
+    Ok(freed)
 }
 
 fn manifests(ids: &[String]) -> Vec<String> {
