@@ -53,6 +53,20 @@ async fn no_backup_builds_on_an_archived_part_and_a_prune_deletes_it() -> Result
 }
 
 #[tokio::test]
+async fn a_list_marks_the_backups_that_need_a_part_which_a_rule_has_expired() -> Result<()> {
+    let (_cluster, client, backups) = bucket().await?;
+    let expired = add_segment(&client, &backups, "S.a").await?;
+    add_segment(&client, &backups, "S.b").await?;
+    backups.ok("create --full").await?;
+    backups.store.delete(&expired)?;
+
+    let listed = backups.fails("list", PROBLEMS, "is missing").await?;
+
+    assert_eq!([0, 1, 2].map(|at| listed["backups"][at]["unreadable"].is_null()), [false, false, true]);
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_restore_names_an_archived_part_in_its_plan_and_uses_a_temporary_copy() -> Result<()> {
     let (_cluster, client, backups) = bucket().await?;
     create(&client, "OTHER", json!({})).await?;

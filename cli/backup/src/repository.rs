@@ -18,6 +18,7 @@ use prost::Message;
 
 use self::parts::Known;
 use crate::damage::Findings;
+use crate::error::usable;
 use crate::format::{
     self, BACKUPS, Erasures, FORMAT, MARKER, Manifest, Marker, PROGRESS, Part, Segment, SegmentData,
     StreamIndex,
@@ -130,12 +131,18 @@ impl Repository {
 
     /// Each backup, oldest first, or why it can not be read.
     pub async fn list(&self) -> Result<Vec<Result<Summary, Error>>, Error> {
-        let (ids, (erasures, _)) = (futures::stream::iter(self.ids().await?), Erasures::read(self).await?);
+        let (ids, (erasures, _)) = (self.ids().await?, Erasures::read(self).await?);
         self.list_parts().await?;
         let findings = Findings::read(self).await?;
         // Only the indexes tell which backups need a part, and there are too many to read them without a cause.
-        let has_damage = !findings.is_empty() || self.has_archived_parts();
-        let read = ids.map(async |id| -> Result<Summary, Error> {
+        let mut has_damage = !findings.is_empty() || self.has_archived_parts();
+        // A rule that expires objects takes those of the oldest backup first, and a restore takes the latest.
+        for id in [ids.first(), ids.last()].into_iter().flatten() {
+            if !has_damage && let Some(manifest) = usable(self.manifest(id).await)? {
+                has_damage = findings.damage_of(self, &manifest).await?.is_some();
+            }
+        }
+        let read = futures::stream::iter(ids).map(async |id| -> Result<Summary, Error> {
             let manifest = self.manifest(&id).await?;
             let damage = if has_damage { findings.damage_of(self, &manifest).await? } else { None };
             Ok(Summary {
