@@ -248,6 +248,11 @@ async fn a_backup_says_how_long_the_bucket_protects_its_parts() -> Result<()> {
     warns("create", &format!("Object Lock ended at {past}")).await?;
     let backup = backups.ok("create --full").await?;
     assert_eq!([&backup["locked_until"], &backup["warnings"]], [&json!(future), &Value::Null]);
+    let sooner = "2100-01-01T00:00:00Z";
+    lock(sooner)?;
+    assert_eq!(backups.ok("create").await?["locked_until"], sooner);
+    backups.store.set_headers(&[])?;
+    warns("create", "the new objects of this backup have no Object Lock").await?;
 
     backups
         .store

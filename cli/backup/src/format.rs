@@ -301,7 +301,7 @@ pub struct Summary {
     /// In a list: a part that it needs, and that is archived or was found damaged.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unreadable: Option<String>,
-    /// For a new backup: when the Object Lock of its oldest part ends.
+    /// For a new backup: when the Object Lock of its oldest or its newest object ends, whichever is first.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub locked_until: Option<Timestamp>,
     /// For a new backup: what the operator should know of the store and the earlier backups.

@@ -62,7 +62,7 @@ pub(super) fn created(backup: &Summary) -> String {
     let state = if backup.left_out.is_empty() { "complete" } else { "INCOMPLETE" };
     let lock = backup.locked_until.filter(|until| *until > backup.finished);
     let lock = lock
-        .map(|until| format!("Object Lock protects its oldest part until {until}.\n"))
+        .map(|until| format!("Object Lock protects its oldest and its newest object until {until}.\n"))
         .unwrap_or_default();
     let warnings: String = backup.warnings.iter().map(|text| warning(text)).collect();
     format!(

@@ -126,7 +126,12 @@ impl Run<'_> {
             )
         });
         let warnings = [earlier, lock, expiry].into_iter().flatten().collect();
-        Ok(Summary { locked_until: oldest.locked_until, warnings, ..manifest.summary() })
+        // The bucket's retention may have been shortened or removed since the oldest part was stored.
+        Ok(Summary {
+            locked_until: oldest.locked_until.min(newest.locked_until),
+            warnings,
+            ..manifest.summary()
+        })
     }
 }
 
@@ -151,12 +156,15 @@ fn lock_warning(
             Some(format!("this backup needs parts whose Object Lock ended at {until}; {remedy}"))
         }
         (None, Some(_)) => Some(format!("this backup needs parts that have no Object Lock; {remedy}")),
+        (Some(_), None) => Some(
+            "the new objects of this backup have no Object Lock; give the bucket a default retention again".to_owned(),
+        ),
         (None, None) if seems_locked => Some(
             "the bucket seems to have Object Lock, but does not show whether this backup's older parts are still locked; \
              allow s3:GetObjectRetention"
                 .to_owned(),
         ),
-        (Some(_), _) | (None, None) => None,
+        (Some(_), Some(_)) | (None, None) => None,
     }
 }
 
