@@ -293,6 +293,17 @@ async def test_a_stopping_notify_stores_what_it_has_received(postgres, streams, 
     assert instance.process.wait(TIMEOUT) == 0 and "[ERR]" not in instance.log.read_text()
 
 
+async def test_a_stop_during_a_burst_loses_no_notification_without_a_word(postgres, streams, connect):
+    await streams.add()
+    instance = connect(**notify(postgres.url))
+    await instance.reaches("running")
+
+    postgres.execute("SELECT pg_notify('a', rpad(n::text, 7900)) FROM generate_series(0, 6999) n")
+    instance.stop()
+
+    assert await streams.count() == 7000 or "that waited in Postgres" in instance.log.read_text()
+
+
 async def test_notifications_outlast_a_restart_of_the_only_server(postgres, streams, connect, nodes):
     instance = await waiting_notify(postgres, streams, connect, 50, lease="3s")
 

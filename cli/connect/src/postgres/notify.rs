@@ -27,6 +27,8 @@ use crate::writer::{Batch, Writer};
 
 /// The connections are used at this interval, an idle listener is tested, and the test's notification may take as long.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+/// The payload of the test notification that a stopping connector sends. Once that has arrived, so have all earlier ones.
+const LAST: &str = "last";
 const BATCH_NOTIFICATIONS_MAX: usize = 1024;
 /// Postgres truncates longer identifiers.
 const CHANNEL_BYTES_MAX: usize = 63;
@@ -94,6 +96,7 @@ pub(crate) struct Listener {
     /// Notifications have no identity. The ids from these two only deduplicate the retries.
     run_id: u64,
     count: u64,
+    has_sent_last: bool,
 }
 
 impl Listener {
@@ -134,16 +137,31 @@ impl Listener {
             Err(error)
         });
         let (connector, batch) = (connector.to_owned(), Batch::new(Vec::new()));
-        Ok(Self { connector, probe, notifications, watcher, batch, run_id: rand::random(), count: 0 })
+        Ok(Self {
+            connector,
+            probe,
+            notifications,
+            watcher,
+            batch,
+            run_id: rand::random(),
+            count: 0,
+            has_sent_last: false,
+        })
     }
 
     /// Waits for the next batch. Returns false if the process is stopping and nothing is left. Cancel safe.
     async fn receive(&mut self, cx: &Context<'_>, mapping: &Mapping) -> anyhow::Result<bool> {
-        if cx.is_stopping() && !self.notifications.is_closed() {
-            self.watcher.abort_all();
-            self.notifications.close();
+        let is_stopping = cx.is_stopping();
+        if is_stopping && !self.has_sent_last {
+            self.has_sent_last = true;
+            let notify = format!("NOTIFY {}, '{LAST}'", self.probe.channel);
+            // The first poll sends it. The backlog must not wait for Postgres, and the drop logs if it has not arrived.
+            drop(self.probe.session.client.batch_execute(&notify).now_or_never());
         }
         let idle = async {
+            if is_stopping {
+                std::future::pending::<()>().await;
+            }
             cx.idle(PROBE_INTERVAL).await;
             if cx.is_stopping() { Ok(()) } else { self.probe.expire().await }
         };
@@ -151,10 +169,15 @@ impl Listener {
         let is_closed = tokio::select! {
             biased;
             count = self.notifications.recv_many(&mut received, BATCH_NOTIFICATIONS_MAX) => count == 0,
-            outcome = idle => return outcome.map(|()| false),
+            outcome = idle => return outcome.map(|()| true),
         };
         if is_closed {
             return if cx.is_stopping() { Ok(false) } else { Err(failure(&mut self.watcher).await) };
+        }
+        let is_last = |one: &Notification| one.channel() == self.probe.channel && one.payload() == LAST;
+        if is_stopping && received.iter().any(|(notification, _)| is_last(notification)) {
+            self.watcher.abort_all();
+            self.notifications.close();
         }
         received.retain(|(notification, _)| notification.channel() != self.probe.channel);
         let messages = received
@@ -185,7 +208,12 @@ impl Drop for Listener {
             waiting.filter(|(notification, _)| notification.channel() != self.probe.channel).count();
         if let dropped @ 1.. = waiting + self.batch.remaining() {
             tracing::error!(
-                "connector {}: dropped {dropped} notifications that it had received and not stored",
+                "connector {}: dropped {dropped} notifications that it had received and not stored, and any that waited in Postgres",
+                self.connector
+            );
+        } else if self.has_sent_last && !self.notifications.is_closed() {
+            tracing::error!(
+                "connector {}: dropped any notifications that waited in Postgres",
                 self.connector
             );
         }
