@@ -254,6 +254,19 @@ async def test_a_waiting_notify_lets_go_of_postgres_and_reports_the_loss(postgre
     assert stored == numbers(len(stored))
 
 
+@pytest.mark.slow
+async def test_a_hung_notify_keeps_no_snapshot(postgres, streams, connect):
+    await streams.add()
+    instance = connect(**notify(postgres.url))
+    await instance.reaches("running")
+    instance.process.send_signal(signal.SIGSTOP)
+
+    postgres.execute("SELECT pg_notify('a', rpad(n::text, 7900)) FROM generate_series(0, 6999) n")
+    await until(lambda: value(postgres, f"{SESSIONS} AND wait_event = 'ClientWrite'"))
+
+    await until(lambda: value(postgres, HOLDERS) == 0, 3 * TIMEOUT)
+
+
 async def waiting_notify(postgres, streams, connect, count, size=1, **more):
     """Returns an instance that has stored the first of these notifications, and waits for room."""
     await streams.add(max_msgs=1, discard="new")

@@ -29,6 +29,9 @@ use crate::writer::{Batch, Writer};
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// The payload of the test notification that a stopping connector sends. Once that has arrived, so have all earlier ones.
 const LAST: &str = "last";
+/// Makes Postgres end a session that takes no notifications, because its process hangs or its link is down. That session holds a
+/// snapshot. It is longer than the backlog's timeout, so that a connector that works gives its own reason.
+const LIMIT_STALL: &str = "SET tcp_user_timeout = '70s'";
 const BATCH_NOTIFICATIONS_MAX: usize = 1024;
 /// Postgres truncates longer identifiers.
 const CHANNEL_BYTES_MAX: usize = 63;
@@ -125,7 +128,7 @@ impl Listener {
         }
         let listen: String =
             spec.channels.value.iter().map(|name| format!("LISTEN {};", quoted(name))).collect();
-        within_timeout(client.batch_execute(&listen)).await?;
+        within_timeout(client.batch_execute(&format!("{listen} {LIMIT_STALL}"))).await?;
         let (mut watcher, second, name) = (JoinSet::new(), Arc::clone(&probe.session), connector.to_owned());
         watcher.spawn(async move {
             let error = tokio::select! {
