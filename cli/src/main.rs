@@ -59,8 +59,7 @@ use futures::future::LocalBoxFuture;
 use levee_config::{LEVEE_VERSION, NATS_VERSION};
 use levee_protocol::api::code;
 
-/// The exit code of a command that ran and found problems. 1 means that it could not run, and 2 is a usage error.
-const EXIT_PROBLEMS: u8 = 3;
+use self::exit::{EXIT_PROBLEMS, Exit};
 
 /// A clustered stream broker that speaks NATS. With nats-server's flags alone, as in `levee -c nats.conf`, it runs one server.
 #[derive(Debug, Parser)]
@@ -145,14 +144,15 @@ fn run_with_exit_code(command: &str, work: impl Future<Output = anyhow::Result<E
 /// Takes a boxed future, so that the runtime's loop is compiled once and not for each command.
 fn block_on(command: &str, work: LocalBoxFuture<'_, anyhow::Result<ExitCode>>) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    match runtime.context("can not start").and_then(|runtime| runtime.block_on(work)) {
-        Ok(exit_code) => exit_code,
-        Err(error) => {
-            let text = format!("levee {command}: {}", describe(&error));
-            eprintln!("{}", logging::with_priority(tracing::Level::ERROR, text));
-            ExitCode::FAILURE
-        }
-    }
+    let result = runtime.context("can not start").and_then(|runtime| runtime.block_on(work));
+    result.unwrap_or_else(|error| fail(command, &error))
+}
+
+/// Prints the error that has ended a command, and returns its exit code.
+fn fail(command: &str, error: &anyhow::Error) -> ExitCode {
+    let text = format!("levee {command}: {}", describe(error));
+    eprintln!("{}", logging::with_priority(tracing::Level::ERROR, text));
+    Exit::of(error).into()
 }
 
 /// An error and its causes on one line. Errors of async-nats already end with their cause, which is not repeated.
