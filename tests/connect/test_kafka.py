@@ -35,7 +35,6 @@ async def test_keys_and_headers_are_kept_and_offsets_committed(kafka, streams, c
     assert (first.subject, first.data) == (f"in.{topic}.k.1", b"one")
     assert first.headers == {
         "Nats-Msg-Id": f"c:{topic}:0:0",
-        "Levee-Fsync": "always",
         "Kafka-Key": "k.1",
         "Kafka-Timestamp": "1700000000000",
         "trace": "t 1",

@@ -25,11 +25,7 @@ async def test_entries_become_json_and_are_acknowledged_after_their_puback(redis
 
     [message] = await streams.read(1)
     assert (message.subject, json.loads(message.data)) == ("in.paid", {"kind": "paid", "total": "5"})
-    assert message.headers == {
-        "Nats-Msg-Id": f"c:{entry}",
-        "Content-Type": "application/json",
-        "Levee-Fsync": "always",
-    }
+    assert message.headers == {"Nats-Msg-Id": f"c:{entry}", "Content-Type": "application/json"}
     [letter] = await streams.read(1, "CONNECT_DEAD")
     assert letter.headers["kind"] == "base64:/w=="
     await until(lambda: pending() == 0)

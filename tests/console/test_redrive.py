@@ -51,7 +51,7 @@ async def test_headers_return_byte_for_byte_and_in_order(node, nats, program):
         response = await client.request("$JS.API.STREAM.MSG.GET.S", b'{"seq": %d}' % seq, timeout=60)
         block = base64.b64decode(json.loads(response.data)["message"]["hdrs"])
         kept = [line for line in block.splitlines(keepends=True)[1:-1] if not line.startswith(b"Nats-")]
-        assert b"".join(kept) == b"Levee-Fsync: always\r\n" + lines
+        assert b"".join(kept) == lines
     assert (await count(node, "S"), await count(node, "FAILED")) == (3, 0)
 
 

@@ -1,12 +1,14 @@
 """The option `fsync`: who may set it, what it excludes, the operator's default, and where it shows."""
 
+import asyncio
 import json
+import re
 import signal
 
 import pytest
 from confluent_kafka import KafkaError, KafkaException
 from support.brokers import until
-from support.harness import LEVEE, STEADY, STRUCTURED, event
+from support.harness import LEVEE, STEADY, STRUCTURED, TIMEOUT, event
 from support.kafka_clients import JavaError, Kafka, values
 from support.kafka_nodes import Node, http, run
 from test_option_commands import apply, levee, options
@@ -15,7 +17,7 @@ from test_transactions import Java, Librdkafka
 BACKGROUND = {"levee.fsync": "background"}
 DEFAULT = "default_fsync: background"
 REQUIRED = "require_fsync: ['$G']"
-SYNCED = "Levee-Fsync: always"
+SYNCED = {"Levee-Fsync": "always"}
 
 
 def fsync(node: Node, stream: str) -> str | None:
@@ -212,29 +214,61 @@ def test_the_log_and_a_migration_name_the_option(servers):
     assert "sync_interval has no effect" in source.log.read_text()
 
 
-def test_what_a_trigger_or_a_redrive_stores_is_synced_and_kafka_does_not_see_the_header(servers):
+@pytest.mark.parametrize("config", [{}, {"allow_atomic": True}], ids=["plain", "composed"])
+def test_a_request_for_a_sync_is_followed_and_not_stored(servers, config):
+    def syncs() -> int:
+        with http(node.monitoring, "/metrics") as response:
+            return int(
+                re.search(r"^levee_storage_syncs_total\S* (\d+)", response.read().decode(), re.MULTILINE)[1]
+            )
+
+    async def publish(client) -> None:
+        for _ in range(count):
+            await client.jetstream().publish("s.a", timeout=TIMEOUT, headers=SYNCED)
+
+    (node,), count = servers.start(levee=DEFAULT), 200
+    node.create("s", **config)
+    before = syncs()
+
+    node.with_nats(publish)
+    node.publish("s.a", headers={"A": "1", **SYNCED, "B": "2"})
+
+    assert syncs() - before > count
+    assert [node.message("s", seq)[1] for seq in (count, count + 1)] == [[], ["A: 1", "B: 2"]]
+
+
+def test_triggers_and_redrives_ask_for_a_sync_and_leave_no_header(servers):
     def put(path: str, body: dict) -> None:
         http(node.gateway, path, json.dumps(body).encode(), "PUT").close()
 
-    def only_message(subject: str) -> list[str]:
+    def stored_names(subject: str) -> list[str]:
         (stream,) = until(lambda: node.api("STREAM.NAMES", subject=subject)["streams"])
         until(lambda: node.count(stream) == 1)
-        return node.message(stream, node.info(stream)["state"]["last_seq"])[1]
+        lines = node.message(stream, node.info(stream)["state"]["last_seq"])[1]
+        return [line.split(":")[0] for line in lines]
+
+    def send() -> None:
+        http(node.gateway, "/v1/buses/orders", json.dumps(event(1)).encode(), headers=STRUCTURED).close()
+        node.levee("redrive", "failed", "--republish")
+
+    async def overhear(client) -> list[dict]:
+        subscriptions = [await client.subscribe(subject) for subject in subjects]
+        await client.flush()
+        await asyncio.to_thread(send)
+        return [(await one.next_msg(TIMEOUT)).headers for one in subscriptions]
 
     (node,) = servers.start(levee=DEFAULT)
+    subjects = ("bus.billing.order.created", "out.a", "jobs.a")
     for stream in ("out", "jobs", "failed"):
         node.create(stream)
     for bus in ("orders", "billing"):
         put(f"/v1/buses/{bus}", {})
     put("/v1/buses/orders/triggers/bus", {"sink": "bus:billing"})
     put("/v1/buses/orders/triggers/subject", {"sink": "subject:out.a"})
-    node.publish("failed.a", b"", {"Levee-Dead-Subject": "jobs.a", "Levee-Fsync": "always"})
+    node.publish("failed.a", b"", {"Levee-Dead-Subject": "jobs.a", "Own": "1"})
 
-    http(node.gateway, "/v1/buses/orders", json.dumps(event(1)).encode(), headers=STRUCTURED).close()
-    node.levee("redrive", "failed", "--republish")
+    published = node.with_nats(overhear)
 
-    assert SYNCED not in only_message("bus.orders.order.created")
-    for subject in ("bus.billing.order.created", "out.a", "jobs.a"):
-        assert only_message(subject).count(SYNCED) == 1, subject
-    (record,) = Kafka([node]).read("out")
-    assert "Levee-Fsync" not in dict(record.headers())
+    for subject, headers in zip(subjects, published, strict=True):
+        assert headers["Levee-Fsync"] == "always" and "Levee-Fsync" not in stored_names(subject), subject
+    assert stored_names("jobs.a") == ["Nats-Msg-Id", "Own"]

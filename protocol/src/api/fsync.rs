@@ -1,12 +1,13 @@
 //! The option that lets a stream acknowledge publishes before they are synced (broker/design/early-acks.md). Feature level 7.
 
+use std::borrow::Cow;
 use std::time::Duration;
 
 use crate::api::site::SYNC_SITE_KEY;
 use crate::api::site::resources::MQTT_PREFIX;
 use crate::api::{ApiError, PersistMode, StorageType, StreamConfig};
 use crate::topic::GROUPS_STREAM;
-use crate::wire::headers::HeaderBlock;
+use crate::wire::headers::{HeaderBlock, HeaderBuilder};
 
 /// [`ALWAYS`], which is the default, or [`BACKGROUND`].
 pub const KEY: &str = "levee.fsync";
@@ -18,7 +19,8 @@ pub const BACKGROUND: &str = "background";
 pub const UNSYNCED_SPAN_MAX: Duration = Duration::from_millis(100);
 
 /// A message that has this header, with the value [`ALWAYS`], is synced before its PubAck in every file stream. It is for a
-/// publisher that forgets the message afterwards, such as a connector that saves its position.
+/// publisher that forgets the message afterwards, such as a connector that saves its position. It concerns only that publish, so the
+/// stream's leader [removes](take_request) it.
 pub const HEADER: &str = "Levee-Fsync";
 
 /// Whether the stream asks for acks before the sync, and can have them. A stored configuration may have the key in spite of a
@@ -67,6 +69,17 @@ pub fn advice(config: &StreamConfig) -> Option<String> {
 #[must_use]
 pub fn is_required(header: &[u8]) -> bool {
     !header.is_empty() && HeaderBlock(header).get(HEADER) == Some(ALWAYS.as_bytes())
+}
+
+/// Removes the request for a sync from a header block, and returns whether there was one.
+pub fn take_request(header: &mut Cow<'_, [u8]>) -> bool {
+    let is_requested = is_required(header);
+    if is_requested {
+        let mut rest = HeaderBuilder::from_block(header);
+        rest.remove(HEADER);
+        *header = Cow::Owned(rest.finish());
+    }
+    is_requested
 }
 
 fn asks_for_background(config: &StreamConfig) -> bool {

@@ -54,7 +54,7 @@ impl Replica {
     }
 
     /// Whether a block of publishes may commit before its sync. It may not if a sender forgets a message once it is stored, or
-    /// if a message is a rollup, as the purge of a key is.
+    /// if a message is a rollup, as the purge of a key is. Only a Kafka record still has its request for a sync here.
     pub(super) fn acks_block_early(&self, block: &Block) -> bool {
         let needs_sync = |header: &[u8]| {
             fsync::is_required(header)

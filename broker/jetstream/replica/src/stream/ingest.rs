@@ -455,9 +455,9 @@ impl Ingest {
         let memory = host.server.storage().buffer_pool();
         // Not the length of the chunks: those have messages of other streams, too, and the block stays for a while.
         let mut block = memory.builder(batches.iter().map(|arrived| stored_bytes(&arrived.batch)).sum());
-        self.push_plain(&host, replica, &batches, &mut block);
+        let needs_sync = self.push_plain(&host, replica, &batches, &mut block);
         let block = memory.finish(block, replica.now(host.server.clock()));
-        self.propose_block(admitted, &block, BlockSource::Plain(batches));
+        self.propose_block(admitted.synced_if(needs_sync), &block, BlockSource::Plain(batches));
     }
 
     fn propose_composed(
@@ -488,7 +488,7 @@ impl Ingest {
         }
         match composed {
             Some(composed) => {
-                let block = composed.block.clone();
+                let (block, admitted) = (composed.block.clone(), admitted.synced_if(composed.needs_sync));
                 let asked = BlockSource::Composed { composed: Box::new(composed), batches, is_partial };
                 // Earlier messages of atomic batches, whose quota charge was released when they were
                 // buffered.

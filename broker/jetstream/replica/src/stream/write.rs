@@ -128,6 +128,7 @@ impl<'a> Writer<'a> {
             charges: (charge, Charge::default()),
             arrivals: Vec::new(),
             uses_reserve,
+            needs_sync: false,
         })
     }
 
@@ -160,6 +161,7 @@ pub struct Admitted<'a> {
     arrivals: Vec<(Timestamp, usize)>,
     /// Free runs end transactions, which hold back readers and space, so a full disk must take them too.
     uses_reserve: bool,
+    needs_sync: bool,
 }
 
 impl Admitted<'_> {
@@ -172,6 +174,11 @@ impl Admitted<'_> {
     /// Sets the start times of the block's spans. See [`TracedBlock::arrivals`].
     pub(crate) fn with_arrivals(self, arrivals: Vec<(Timestamp, usize)>) -> Self {
         Self { arrivals, ..self }
+    }
+
+    /// Keeps the block from committing before its sync, if a publisher has asked for that with a header that is not stored.
+    pub(super) fn synced_if(self, needs_sync: bool) -> Self {
+        Self { needs_sync, ..self }
     }
 
     /// Proposes the block, waits for its replies and republishes it. The error is `None` if the outcome is unknown or
@@ -215,7 +222,7 @@ impl Admitted<'_> {
     /// Appends the block to the log, behind those of earlier calls. `then` runs on the apply path, in log order, or within
     /// this call if Raft refuses the block.
     pub(super) fn propose_then(self, block: &Block, then: impl FnOnce(levee_raft::Outcome) + Send + 'static) {
-        let Self { writer, replica, charges, arrivals, uses_reserve, .. } = self;
+        let Self { writer, replica, charges, arrivals, uses_reserve, needs_sync, .. } = self;
         let (raft_term, traced_by) = match writer {
             Writer::Publishes(ingest) => (None, Some(ingest)),
             // Otherwise a run could overtake an earlier one that was lost with the term.
@@ -243,7 +250,9 @@ impl Admitted<'_> {
         let payload = replica.compressed(block.as_bytes());
         if uses_reserve {
             replica.group().propose_block_from_reserve(raft_term, payload, then);
-        } else if matches!(writer, Writer::Publishes(_) | Writer::Runs(_)) && replica.acks_block_early(block)
+        } else if matches!(writer, Writer::Publishes(_) | Writer::Runs(_))
+            && !needs_sync
+            && replica.acks_block_early(block)
         {
             replica.group().propose_early(raft_term, BLOCK, payload, block.count(), then);
         } else {

@@ -15,7 +15,7 @@ use levee_meta::advisory;
 use levee_meta::server::Server;
 use levee_protocol::api::advisory::Abandoned;
 use levee_protocol::api::fast_batch::FastReply;
-use levee_protocol::api::{ApiError, PubAck, PublishIntent, fast_batch};
+use levee_protocol::api::{ApiError, PubAck, PublishIntent, fast_batch, fsync};
 use levee_protocol::ids::{AccountName, Seq};
 use levee_protocol::record::{Block, BlockBuilder, RecordFlags, RecordRef};
 use levee_protocol::time::Timestamp;
@@ -65,6 +65,8 @@ pub(crate) struct Composed {
     pub(crate) block: Block,
     /// How many read chunks it was made of.
     pub(crate) batches: usize,
+    /// Whether one of its messages has asked for a sync.
+    pub(super) needs_sync: bool,
     composition: Arc<Composition>,
     pending_acks: Vec<PendingAck>,
 }
@@ -147,6 +149,7 @@ struct Draft<'a> {
     chains: BTreeMap<String, u8>,
     /// Set if a republish destination may refuse copies.
     copy_check: Option<CopyCheck<'a>>,
+    needs_sync: bool,
 }
 
 impl Composer {
@@ -198,7 +201,8 @@ impl Composer {
             )
         });
         let (sums, chains) = (PendingSums::new(), BTreeMap::new());
-        let mut draft = Draft { composition, block, sums, machine, view, chains, copy_check };
+        let mut draft =
+            Draft { composition, block, sums, machine, view, chains, copy_check, needs_sync: false };
         let mut askers = Vec::new();
         let mut at_once = ImmediateResults::default();
         let mut batches = 0;
@@ -217,6 +221,7 @@ impl Composer {
         let composed = (!draft.block.is_empty()).then(|| Composed {
             block: draft.block.finish(now),
             batches,
+            needs_sync: draft.needs_sync,
             composition: Arc::clone(composition),
             pending_acks: askers,
         });
@@ -562,7 +567,8 @@ impl Draft<'_> {
         rng: &mut Rng,
     ) -> (u32, String) {
         let subject = self.composition.subject(piece.subject(), &mut || rng.draw());
-        let header = self.composition.header(piece.composed_header(), intent);
+        let mut header = self.composition.header(piece.composed_header(), intent);
+        self.needs_sync |= fsync::take_request(&mut header);
         let position = u32::try_from(self.block.len()).expect("a block has a few thousand records");
         match self.sum(&subject, piece, intent) {
             Some(sum) => {

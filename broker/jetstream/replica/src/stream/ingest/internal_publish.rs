@@ -4,6 +4,7 @@
 //! the few messages that the server itself sends and whose outcome it needs, such as dead letters. In zero-loss mode such a
 //! message counts as stored only when the stream's standby has it.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use levee_broker_core::stream::{Composition, PublishReply, StreamMachine};
 use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Body, Malformed, Rpc};
 use levee_meta::server::Server;
-use levee_protocol::api::{ApiError, PublishIntent, RetentionPolicy};
+use levee_protocol::api::{ApiError, PublishIntent, RetentionPolicy, fsync};
 use levee_protocol::ids::{AccountName, GroupId};
 use levee_protocol::record::{BlockBuilder, RecordFlags};
 use levee_protocol::topic::{GROUPS_STREAM, groups};
@@ -210,14 +211,17 @@ fn block(
     item: &InboundItem,
     rng: &mut Rng,
 ) -> BlockBuilder {
-    let (subject, header, payload) = (batch.subject(item), batch.header(item), batch.payload(item));
+    let (subject, mut header, payload) =
+        (batch.subject(item), Cow::from(batch.header(item)), batch.payload(item));
+    // The original of a dead letter may have been stored with it. An internal publish is synced in any case.
+    fsync::take_request(&mut header);
     let mut block = BlockBuilder::with_capacity(batch.chunk.len());
     match composition {
-        None => block.push(subject, header, payload),
+        None => block.push(subject, &header, payload),
         Some(composition) => {
-            let intent = PublishIntent::parse(header).unwrap_or_default();
+            let intent = PublishIntent::parse(&header).unwrap_or_default();
             let subject = composition.subject(subject, &mut || rng.draw());
-            let header = composition.header(header.into(), &intent);
+            let header = composition.header(Cow::Borrowed(&header), &intent);
             block.push_flagged(RecordFlags::PUBLISHED, &subject, &header, payload);
         }
     }
