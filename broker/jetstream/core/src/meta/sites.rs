@@ -75,8 +75,10 @@ impl MetaMachine {
         name: &StreamName,
         config: StreamConfig,
     ) -> StreamAssignment {
-        let stream =
+        let founded =
             StreamAssignment::founded(account.clone(), self.allocate_group(), config, self.clock, Vec::new());
+        // The level decides whether a stream counts as a partition.
+        let stream = StreamAssignment { level: self.level, ..founded };
         self.put_stream(stream.clone(), name);
         self.refresh_partitioned();
         stream
