@@ -363,10 +363,74 @@ def test_the_status_has_the_drills_verdict_which_stops_nobody_when_the_origin_is
 
     east.kill()
 
-    until(lambda: "DOWN" in site(west, "status"))
-    for output in (site(west, "status"), site(west, "drill", expect=3)):
+    # The server has not noticed yet, and the command must not wait for its timeout.
+    status, drill = site(west, "status", "--timeout", "1h"), site(west, "drill", expect=3)
+    assert "east  DOWN" in status and " 0 at the last contact " in status, status
+    assert "any since the last contact" in drill, drill
+    for output in (status, drill):
         assert "can take over from east, which does not respond: 1 of 1" in output
     assert json.loads(west.levee("site", "status", "--json"))["drills"][0]["is_ready"] is False
+
+
+def test_the_origins_status_notices_a_standby_that_has_just_died(two_sites):
+    east, west = two_sites
+
+    west.kill()
+
+    assert "west  DOWN" in site(east, "status")
+
+
+def test_a_drill_passes_only_in_the_site_that_stands_by(two_sites):
+    def check(active: Node, standby: Node, name: str) -> None:
+        until(lambda: "is ready" in site(standby, "drill", expect=None))
+        for flags in ([], ["--from", name]):
+            output = site(active, "drill", *flags, expect=3)
+            assert f"only the servers of {name}" in output and "no standby to promote" in output, output
+        assert json.loads(active.levee("site", "drill", "--json", expect=3))["is_ready"] is False
+
+    east, west = two_sites
+    check(east, west, "west")
+    site(west, "switchover", "--yes")
+    check(west, east, "east")
+
+    # The former origin is fenced, and is no standby yet.
+    site(east, "promote", "--yes")
+    until(lambda: "FENCED" in site(west, "status", expect=None))
+    for node in (east, west):
+        assert "NOT READY" in site(node, "drill", expect=3)
+
+
+def test_without_streams_only_a_site_that_protects_is_ready(servers):
+    east, west = servers.start_sites()
+    assert "no standby to promote" in site(west, "drill", expect=3)
+
+    site(west, "protect", "--yes")
+
+    assert "is ready" in site(west, "drill")
+    assert "no standby to promote" in site(east, "drill", expect=3)
+
+
+def test_the_plan_of_protect_takes_partitions_for_one_stream_and_finds_real_overlaps(servers):
+    east, west = servers.start_sites()
+    for name in ("clicks", "views"):
+        east.create(name, metadata={"levee.partitions": "3"})
+    assert "FAIL" not in site(west, "protect", "--dry-run", "--keep-clients")
+
+    west.create("local", subjects=["views.a"])
+
+    plan = json.loads(west.levee("site", "protect", "--dry-run", "--keep-clients", "--json", expect=3))
+    clicks, views = plan["streams"]
+    assert (clicks["result"], views["result"]) == ("planned", "failed")
+    assert "overlap with those of the stream local here" in views["detail"]
+    assert "FAIL" not in site(west, "protect", "--stream", "clicks", "--no-wait")
+
+
+def test_invalid_input_exits_with_2(two_sites):
+    _, west = two_sites
+
+    assert "not the name of a whole stream" in site(west, "protect", "--exclude", "a.>", expect=2)
+    for command in ("status", "drill", "clients", "promote"):
+        assert "cannot be used with" in site(west, command, "--all-accounts", "--account", "A", expect=2)
 
 
 def test_both_statuses_name_the_way_out_of_an_interrupted_switchover(two_sites):

@@ -18,8 +18,8 @@ use levee_protocol::api::site::resources::MQTT_PREFIX;
 
 pub(super) use self::report::Readiness;
 use self::report::{Report, Row};
-use crate::EXIT_PROBLEMS;
 use crate::connection::AccountConnection;
+use crate::exit::Exit;
 use crate::site::accounts::{self, Accounts, InAccount, Scope};
 use crate::site::api::Snapshot;
 use crate::site::check::{Failover, Findings};
@@ -27,7 +27,7 @@ use crate::site::clients::moves::listed;
 use crate::site::contents::{self, Pair};
 use crate::site::loss::late_note;
 use crate::site::{
-    CONCURRENCY, exclusions, orphans, partitions, resources, site_name, stream_name, topology,
+    CONCURRENCY, exclusions, links, orphans, partitions, protect, resources, site_name, stream_name, topology,
 };
 
 #[derive(Debug, clap::Args)]
@@ -39,7 +39,7 @@ pub(crate) struct Drill {
     #[arg(long = "stream", value_name = "NAME", value_parser = stream_name)]
     streams: Vec<String>,
     /// Report every account that the link lists. Needs a user of the system account.
-    #[arg(long, conflicts_with = "streams")]
+    #[arg(long, conflicts_with_all = ["streams", "account"])]
     all_accounts: bool,
     /// Print JSON.
     #[arg(long)]
@@ -71,8 +71,14 @@ pub(super) async fn readiness(sites: &[&Snapshot], from: &str, timeout: Duration
 impl Drill {
     pub(super) async fn run(&self) -> Result<ExitCode> {
         let (scope, named) = (Scope::of(self.all_accounts, self.streams.is_empty()), self.from.as_deref());
-        let accounts = Accounts::connect(&self.connection, scope, named).await?;
-        let from = &accounts.other_site(named)?;
+        let report =
+            links::observe(&self.connection, scope, named, async |accounts| self.report(accounts).await)
+                .await?;
+        Ok(Exit::problem_if(!report.finish(self.json)?))
+    }
+
+    async fn report(&self, accounts: &Accounts) -> Result<Report> {
+        let from = &accounts.other_site(self.from.as_deref())?;
         let Accounts { snapshots, notes, .. } = accounts;
         // A site that is lost for good may have been removed from the configuration.
         if !snapshots.iter().flat_map(|here| here.streams.values()).any(|stream| is_standby_of(stream, from))
@@ -80,10 +86,25 @@ impl Drill {
             snapshots[0].check_remote(from)?;
         }
         let rehearsal = Rehearsal { from, streams: &self.streams, timeout: self.connection.timeout() };
-        let mut report = rehearsal.in_accounts(&Vec::from_iter(&snapshots)).await?;
-        report.notes.extend(notes);
-        Ok(if report.finish(self.json)? { ExitCode::SUCCESS } else { EXIT_PROBLEMS.into() })
+        let mut report = rehearsal.in_accounts(&Vec::from_iter(snapshots)).await?;
+        report.notes.extend(notes.iter().cloned());
+        report.notes.extend(wrong_site_note(snapshots, from));
+        Ok(report)
     }
+}
+
+/// Says where the drill belongs, if only the other site has standbys.
+fn wrong_site_note(sites: &[Snapshot], from: &str) -> Option<String> {
+    let streams = || sites.iter().flat_map(|here| here.streams.values());
+    let is_followed =
+        streams().any(|stream| stream.standbys.iter().any(|lag| lag.site == from && !lag.is_rival()));
+    (is_followed && !streams().any(|stream| is_standby_of(stream, from))).then(|| {
+        format!(
+            "This is site {}, and {from} stands by for it. To test that, run the drill with only the servers of {from} in --server \
+             or NATS_URL.",
+            sites[0].name()
+        )
+    })
 }
 
 impl Rehearsal<'_> {
@@ -93,6 +114,10 @@ impl Rehearsal<'_> {
         for part in parts.buffered(accounts::CONCURRENCY).collect::<Vec<_>>().await {
             report.append(part?);
         }
+        // After a failover both sites have the rule, but then this one has the streams.
+        report.awaits_streams = self.streams.is_empty()
+            && sites.iter().any(|here| protect::has_rule(here, self.from))
+            && sites.iter().all(|here| here.own_streams().next().is_none());
         Ok(report)
     }
 

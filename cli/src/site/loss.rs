@@ -4,10 +4,11 @@ use levee_protocol::api::site::{Lag, Replication, SetAside};
 
 use crate::table;
 
-/// How far `copy` is behind one of its origins, as text.
+/// How far `copy` is behind one of its origins, as text. Once it is disconnected, the origin may have gone on without it.
 pub(super) fn lag(copy: &Replication, lag: Option<&Lag>) -> String {
-    let is_bound = copy.is_lag_lower_bound && lag.is_some_and(|lag| lag.last_contact.is_some());
-    format!("{}{}", if is_bound { "at least " } else { "" }, table::lag(lag))
+    let is_outdated =
+        copy.is_lag_lower_bound && lag.is_some_and(|lag| !lag.connected && lag.last_contact.is_some());
+    format!("{}{}", table::lag(lag), if is_outdated { " at the last contact" } else { "" })
 }
 
 /// What a promotion of `standby` would set aside now, if anything.

@@ -11,6 +11,7 @@ mod clients;
 mod contents;
 mod drill;
 mod exclusions;
+mod links;
 mod loss;
 mod orphans;
 mod partitions;

@@ -320,7 +320,7 @@ fn describe(plans: &[Plan<'_>], from: &str) -> String {
                 state.stream.clone(),
                 last_seq,
                 consumers,
-                loss::lag(state, lag),
+                table::lag(lag),
                 table::last_contact(lag),
                 notes.join("; "),
             ]

@@ -16,12 +16,13 @@ use levee_protocol::api::site::{
 use serde::Serialize;
 
 use crate::connection::AccountConnection;
+use crate::exit::Exit;
 use crate::site::accounts::{self, Accounts, InAccount, Scope};
 use crate::site::api::Snapshot;
 use crate::site::check::{self, Findings};
 use crate::site::drill::{self, Readiness};
 use crate::site::resources::{self, Resources};
-use crate::site::{clients, exclusions, loss, partitions, protect, stream_name};
+use crate::site::{clients, exclusions, links, loss, partitions, protect, stream_name};
 use crate::table::{self, NONE};
 
 #[derive(Debug, clap::Args)]
@@ -33,7 +34,7 @@ pub(crate) struct Status {
     #[arg(long, conflicts_with = "streams")]
     all: bool,
     /// Show every account that a link lists. Needs a user of the system account.
-    #[arg(long, conflicts_with = "streams")]
+    #[arg(long, conflicts_with_all = ["streams", "account"])]
     all_accounts: bool,
     /// Print JSON.
     #[arg(long)]
@@ -75,22 +76,37 @@ struct Summary {
 impl Status {
     pub(super) async fn run(&self) -> Result<()> {
         let scope = Scope::of(self.all_accounts, self.streams.is_empty());
-        let Accounts { snapshots, without_jetstream, notes } =
-            Accounts::connect(&self.connection, scope, None).await?;
+        let summary =
+            links::observe(&self.connection, scope, None, async |accounts| self.summary(accounts).await)
+                .await?;
+        table::print(&if self.json {
+            serde_json::to_string_pretty(&summary)? + "\n"
+        } else {
+            text(&summary, &self.streams)
+        });
+        let rivals = summary.streams.iter().filter(|one| one.item.standbys.iter().any(Lag::is_rival)).count();
+        // A lost site is no reason for another status: scripts run this before `promote`, and the drill tests readiness.
+        Exit::Problem.ensure(
+            rivals == 0,
+            format!("two sites accept writes to {}", table::count(rivals as u64, "stream")),
+        )
+    }
+
+    async fn summary(&self, Accounts { snapshots, without_jetstream, notes }: &Accounts) -> Result<Summary> {
         let SiteStatus { site, servers, links, .. } = snapshots[0].status.clone();
         for name in &self.streams {
             let exists =
                 snapshots[0].streams.contains_key(name) || snapshots[0].partitions(name).next().is_some();
             ensure!(exists, "there is no stream {name}");
         }
-        let mut summary = Summary { site, servers, links, notes, ..Summary::default() };
-        let parts = futures::stream::iter(&snapshots).map(|here| self.of_account(here));
+        let mut summary = Summary { site, servers, links, notes: notes.clone(), ..Summary::default() };
+        let parts = futures::stream::iter(snapshots).map(|here| self.of_account(here));
         let (parts, drills) =
-            tokio::join!(parts.buffered(accounts::CONCURRENCY).collect::<Vec<_>>(), self.drills(&snapshots));
+            tokio::join!(parts.buffered(accounts::CONCURRENCY).collect::<Vec<_>>(), self.drills(snapshots));
         for part in parts {
             summary.append(part);
         }
-        for here in &without_jetstream {
+        for here in without_jetstream {
             summary.notes.extend(clients::status_notes(here).await);
         }
         for drill in drills {
@@ -101,14 +117,7 @@ impl Status {
                 }
             }
         }
-        table::print(&if self.json {
-            serde_json::to_string_pretty(&summary)? + "\n"
-        } else {
-            text(&summary, &self.streams)
-        });
-        let rivals = summary.streams.iter().filter(|one| one.item.standbys.iter().any(Lag::is_rival)).count();
-        ensure!(rivals == 0, "two sites accept writes to {}", table::count(rivals as u64, "stream"));
-        Ok(())
+        Ok(summary)
     }
 
     /// Rehearses the loss of each site of which this one has standbys, unless only some streams are shown.

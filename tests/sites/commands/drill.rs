@@ -59,7 +59,9 @@ async fn without_the_other_site_a_lag_is_a_lower_bound_and_zero_loss_is_conditio
 
     assert_eq!(drill["is_reachable"], false);
     assert_eq!(assert_row(&drill, "ASYNC", "ready", "")["is_lower_bound"], true);
-    assert!(status.success()?.contains("at least 0"));
+    // It has begun before the server could notice the cut.
+    let status = status.success()?;
+    assert!(status.contains("east  DOWN") && status.contains("which does not respond"), "{status}");
     let (lagging, confirmed) =
         (assert_row(&promoted, "ASYNC", "done", ""), assert_row(&promoted, "SYNC", "done", ""));
     assert_eq!(

@@ -23,6 +23,9 @@ pub(super) struct Report {
     pub(super) is_reachable: bool,
     /// The other site lacks streams that it has no record of deleting.
     pub(super) has_lost_streams: bool,
+    /// The site stands by for streams that do not exist yet, so it is ready without a standby.
+    #[serde(skip)]
+    pub(super) awaits_streams: bool,
     pub(super) streams: Vec<InAccount<Row>>,
     pub(super) conflicts: Vec<InAccount<Conflict>>,
     resources: Vec<InAccount<ResourceStatus>>,
@@ -63,6 +66,7 @@ impl Report {
             is_ready: true,
             is_reachable: true,
             has_lost_streams: false,
+            awaits_streams: false,
             streams: Vec::new(),
             conflicts: Vec::new(),
             resources: Vec::new(),
@@ -100,9 +104,14 @@ impl Report {
         let (site, from, rows) = (&self.site, &self.from, || self.streams.iter().map(|row| &row.item.own));
         let ready = rows().filter(|row| row.result == Verdict::Ready).count();
         let concerned = rows().filter(|row| row.result != Verdict::Skipped).count();
-        let count = format!("{ready} of {} can be promoted", table::count(concerned as u64, "stream"));
+        let has_nothing = concerned == 0 && !self.awaits_streams;
+        let count = if has_nothing {
+            "it has no standby to promote".to_owned()
+        } else {
+            format!("{ready} of {} can be promoted", table::count(concerned as u64, "stream"))
+        };
         let is_gone = !self.is_reachable || self.has_lost_streams;
-        let is_ready = self.is_ready && !is_gone && !rows().any(StreamRow::is_problem);
+        let is_ready = self.is_ready && !is_gone && !has_nothing && !rows().any(StreamRow::is_problem);
         let verdict = if is_gone && ready > 0 {
             let state = if self.has_lost_streams { "has lost streams" } else { "does not respond" };
             format!(
@@ -204,6 +213,7 @@ fn missing(row: &StreamRow) -> String {
     match row.missing_messages {
         None if row.result == Verdict::Skipped => table::NONE.to_owned(),
         None => "unknown".to_owned(),
+        Some(0) if row.is_lower_bound => "any since the last contact".to_owned(),
         Some(messages) if row.is_lower_bound => {
             format!("at least {}", table::count(messages, "message"))
         }
