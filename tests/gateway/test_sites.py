@@ -148,7 +148,7 @@ async def test_switchovers_under_load_lose_no_delivery_and_no_change(start_sites
         await sink.wait(1, path)
     await site(west, "protect", "east")
     alone = ("switchover", "--from", "east", "--stream", "BUS_orders", "--stream", "DEAD_orders", "--yes")
-    refusal = await asyncio.to_thread(sites.site, west, *alone, expect=1)
+    refusal = await asyncio.to_thread(sites.site, west, *alone, expect=3)
     assert "delivers to BUS_audit" in refusal and "delivers to COPIES" in refusal
     sent, types, is_running = ["first"], [], True
 
@@ -211,8 +211,8 @@ async def test_resources_of_this_site_are_conflicts_and_are_never_overwritten(st
     await west.create("/v1/buses/own")
     await west.create("/v1/hooks/github", {"bus": "own", **hook})
 
-    assert "hooks/github (conflict)" in await site(west, "protect", "east", expect=1)
-    await site(west, "switchover", "east", expect=1)
+    assert "hooks/github (conflict)" in await site(west, "protect", "east", expect=3)
+    await site(west, "switchover", "east", expect=3)
     await east.send(event("not fenced"))
     assert (await west.get("/v1/hooks/github"))["bus"] == "own"
     await west.request("DELETE", "/v1/hooks/github", expect=204)
@@ -235,7 +235,7 @@ async def test_resources_of_this_site_are_conflicts_and_are_never_overwritten(st
     await until(is_fenced)
     refusal = (await east.request("PUT", ORDERS + "/types/new", {}, expect=409)).body
     assert refusal["err_code"] == IS_FENCED and "site west" in refusal["detail"]
-    assert "triggers/mail (conflict)" in await site(east, "rejoin", "west", expect=1)
+    assert "triggers/mail (conflict)" in await site(east, "rejoin", "west", expect=3)
     assert (await east.get(TRIGGERS + "mail"))["sink"] == unreplicated["sink"] != first["sink"]
     assert await has(east, "/v1/hooks/github", 404)
 

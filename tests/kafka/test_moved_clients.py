@@ -248,7 +248,7 @@ def test_a_stream_that_fails_keeps_no_client_out_when_a_promotion_is_run_again(t
     operate(west, "LEVEE.SITE.PROMOTE.$CLIENTS", clients="moving", to="west", **{"from": "east"})
     operate(west, "LEVEE.SITE.PROMOTE.orders", **{"from": "east"})
 
-    site(west, "promote", *FROM_EAST, MOVE, expect=1)
+    site(west, "promote", *FROM_EAST, MOVE, expect=3)
 
     assert login(west) == "PONG"
 

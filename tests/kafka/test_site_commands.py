@@ -319,7 +319,7 @@ def test_an_origin_that_returns_empty_has_not_deleted_its_streams(two_sites, is_
 
     assert "can take over from east, which has lost streams: 1 of 1" in site(west, "drill", expect=3)
     for command in ("protect", "switchover"):
-        assert "without a record of deleting it" in site(west, command, "--yes", expect=1)
+        assert "without a record of deleting it" in site(west, command, "--yes", expect=3)
     east.kill()
     site(west, "promote", "--yes")
 
@@ -345,7 +345,7 @@ def test_a_rejoin_sets_aside_what_was_declared_in_a_site_that_returned_empty(two
         east.publish(subject, b"new")
     site(west, "promote", "--yes")
     site(east, "clients", "--anywhere", "--yes")
-    assert "different stream of that name; save" in site(east, "rejoin", "--yes", expect=1)
+    assert "different stream of that name; save" in site(east, "rejoin", "--yes", expect=3)
     site(east, "clients", "--from", "east", "--to", "west", "--yes")
     assert "is set aside with 2 messages" in site(east, "rejoin", "--dry-run")
     assert operate(east, "LEVEE.SITE.INFO.orders")["role"] == "origin"
@@ -463,12 +463,12 @@ def test_nothing_leads_back_from_a_switchover_that_has_promoted_a_stream(two_sit
     for name in ("audit", "orders"):
         identity = operate(west, f"LEVEE.SITE.INFO.{name}")["lineage"]["identity"]
         operate(east, f"LEVEE.SITE.FENCE.{name}", site="west", identity=identity, epoch=1, planned=True)
-    assert "cancel the switchover in east" in site(west, "switchover", "--yes", expect=1)
+    assert "cancel the switchover in east" in site(west, "switchover", "--yes", expect=3)
     assert "error" not in operate(west, "LEVEE.SITE.PROMOTE.orders", **{"from": "east"})
 
-    assert "not reachable, run here: levee site promote" in site(west, "switchover", "--yes", expect=1)
-    assert "finish with `levee site switchover` there" in site(east, "promote", "--yes", expect=1)
-    assert "run `levee site switchover` in west first" in site(east, "rejoin", "--yes", expect=1)
+    assert "not reachable, run here: levee site promote" in site(west, "switchover", "--yes", expect=3)
+    assert "finish with `levee site switchover` there" in site(east, "promote", "--yes", expect=3)
+    assert "run `levee site switchover` in west first" in site(east, "rejoin", "--yes", expect=3)
 
     assert "error" not in operate(west, "STREAM.DELETE.overlapping")
     site(west, "switchover", "--yes")

@@ -79,7 +79,7 @@ def test_local_streams_are_replaced_only_once_they_hold_nothing(two_sites):
     publish(east, "lamp", b"on", flags=1)
     publish(west, "own", b"kept", flags=1)
 
-    assert "MQTT clients have used this site" in site(west, "protect", *FROM_EAST, expect=1)
+    assert "MQTT clients have used this site" in site(west, "protect", *FROM_EAST, expect=3)
     assert api(west, "STREAM.INFO.$MQTT_retained")["state"]["messages"] == 1
 
     publish(west, "own", b"", flags=1)

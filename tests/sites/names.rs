@@ -295,7 +295,7 @@ async fn a_rejoin_says_that_only_one_sites_stream_has_partitions() -> Result<()>
 
     for (site, from) in [(&sites.east, "west"), (&sites.west, "east")] {
         let rejoin = ["site", "rejoin", "--from", from, "--all", "--yes"];
-        assert_eq!(prints(site, &rejoin, "it has partitions in east and none in west").await?, Some(1));
+        assert_eq!(prints(site, &rejoin, "it has partitions in east and none in west").await?, Some(3));
     }
     Ok(())
 }

@@ -59,10 +59,6 @@ pub(super) struct InAccount<T> {
 impl Accounts {
     /// `from` is the other site, or `None` for any.
     pub(super) async fn connect(connection: &Connection, scope: Scope, from: Option<&str>) -> Result<Self> {
-        ensure!(
-            scope != Scope::All || connection.account.is_none(),
-            "pass either --account or --all-accounts"
-        );
         let client = connection.client("levee site").await?;
         let read = async |account: &str| {
             Snapshot::read(Api::new(client.clone(), connection.timeout(), account)).await

@@ -28,7 +28,7 @@ pub(crate) struct Clients {
     #[arg(long, conflicts_with_all = ["from", "to"])]
     anywhere: bool,
     /// Act on every account that the link lists. Needs a user of the system account.
-    #[arg(long)]
+    #[arg(long, conflicts_with = "account")]
     all_accounts: bool,
     /// Show what would be done, and change nothing.
     #[arg(long)]

@@ -102,7 +102,7 @@ pub(crate) struct Options {
     #[arg(long, conflicts_with = "streams")]
     all: bool,
     /// Like --all, in every account that the link lists. Needs a user of the system account.
-    #[arg(long, conflicts_with = "streams")]
+    #[arg(long, conflicts_with_all = ["streams", "account"])]
     all_accounts: bool,
     /// Act on the streams alone, and move no clients. Use it if both sites have clients of one account.
     #[arg(long)]

@@ -16,6 +16,7 @@ use levee_protocol::api::{StreamInfoRequest, call, code};
 use levee_protocol::feature_level::FeatureLevel;
 
 use crate::api_error;
+use crate::exit::OrInvalid as _;
 use crate::site::accounts::Accounts;
 use crate::site::api::Snapshot;
 use crate::site::check::{Failover, Findings, resource_blockers};
@@ -45,9 +46,9 @@ pub(crate) struct Protect {
 
 impl Protect {
     pub(super) async fn run(&mut self) -> Result<()> {
+        self.exclusions(Ok(Exclusions::default()))?.check().map_err(anyhow::Error::from).or_invalid()?;
         let (Accounts { snapshots: sites, without_jetstream, .. }, mut report) =
             self.options.connect().await?;
-        self.exclusions(Ok(Exclusions::default()))?.check()?;
         if self.options.includes_clients() && !self.stop {
             report.notes.push(self.confirm_and_tie(&sites, &without_jetstream).await?);
         }

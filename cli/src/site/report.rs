@@ -3,13 +3,14 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use levee_failover::loss::AcknowledgedLoss;
 use levee_failover::{LeftOut, LeftOutKind, SiteView};
 use levee_protocol::api::site::resources::ResourceStatus;
 use levee_protocol::api::site::{Conflict, ConflictKind, Lag, Rejoined, Replication};
 use serde::Serialize;
 
+use crate::exit::Exit;
 use crate::site::accounts::{self, InAccount};
 use crate::site::api::Snapshot;
 use crate::site::check::Findings;
@@ -318,19 +319,16 @@ impl Report {
         self.streams.sort_by_cached_key(Row::key);
     }
 
-    /// Prints the report, and fails if a stream did.
+    /// Prints the report, and ends the command with [`Exit::Problem`] if a stream has failed.
     pub(super) fn finish(mut self, options: &Options) -> Result<()> {
         self.fold_partitions();
         let mut seen = BTreeSet::new();
         self.notes.retain(|note| seen.insert(note.clone()));
         table::print(&if options.json { serde_json::to_string_pretty(&self)? + "\n" } else { self.text() });
         let failed = self.streams.iter().filter(|row| row.result == Outcome::Failed).count();
-        ensure!(
-            failed == 0,
-            "{failed} of {} failed; the command can be run again",
-            table::count(self.streams.len() as u64, "stream")
-        );
-        Ok(())
+        let streams = table::count(self.streams.len() as u64, "stream");
+        Exit::Problem
+            .ensure(failed == 0, format!("{failed} of {streams} failed; the command can be run again"))
     }
 
     fn text(&self) -> String {
