@@ -63,6 +63,9 @@ macro_rules! displayed_as_number {
 }
 displayed_as_number!(GroupId, Seq);
 
+/// Reports have this in place of the name of a server that was removed, because the cluster no longer knows that.
+pub const REMOVED_SERVER: &str = "(removed)";
+
 impl fmt::Display for NodeId {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "{:016x}", self.0)

@@ -8,6 +8,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use levee_protocol::ids::REMOVED_SERVER;
 use levee_protocol::topic::{self, PartitionName};
 
 pub use self::extras::{Extras, Losses};
@@ -62,7 +63,9 @@ struct Contacts {
 impl View {
     #[must_use]
     pub fn of(reports: Reports) -> Self {
-        let Reports { streams, mut lists, substitutes, members, reached, is_of_one_server } = reports;
+        let Reports { streams, mut lists, substitutes, mut members, reached, is_of_one_server } = reports;
+        // A removed server keeps its seat in the meta group for a few seconds, but is no longer expected to run.
+        members.remove(REMOVED_SERVER);
         let mut streams = best_reports(streams);
         let names = |lists: &[Problemz]| -> BTreeSet<String> {
             lists.iter().map(|list| list.server_name.clone()).collect()
@@ -176,6 +179,8 @@ impl Contacts {
             kinds::SERVERS_PARTITIONED.of(affected, format!("{server} may lead it behind a broken link"))
         } else if stream.state.is_some() {
             inferred::no_leader(affected)
+        } else if stream.servers.iter().eq([REMOVED_SERVER]) {
+            inferred::all_replicas_removed(affected)
         } else if stream.servers.is_disjoint(&self.online) {
             inferred::all_replicas_offline(affected)
         } else {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use levee_cluster::Peers;
 use levee_protocol::api::replicas;
 use levee_protocol::command::meta::NodeRegistration;
-use levee_protocol::ids::NodeId;
+use levee_protocol::ids::{NodeId, REMOVED_SERVER};
 use levee_runtime::clock;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -89,6 +89,9 @@ impl Nodes {
             .read(|machine| machine.node(node).map(|known| known.name.clone()))
             .or_else(|| (node == self.node()).then(|| self.identity.name.clone()))
             .or_else(|| self.peers.peers().into_iter().find(|peer| peer.node == node).map(|peer| peer.name))
+            .or_else(|| {
+                self.meta.read(|machine| machine.was_removed(node)).then(|| REMOVED_SERVER.to_owned())
+            })
             .unwrap_or_else(|| node.to_string())
     }
 

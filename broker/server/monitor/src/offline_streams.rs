@@ -2,6 +2,7 @@
 //! state.
 
 use levee_jetstream::JetStream;
+use levee_protocol::ids::REMOVED_SERVER;
 use levee_replica::stream::members::holders;
 
 /// A stream whose servers are all offline.
@@ -20,8 +21,7 @@ pub(super) fn find(jetstream: &JetStream) -> Vec<OfflineStream> {
     jetstream.nodes.meta().read(|machine| {
         let offline =
             machine.all_streams().filter(|stream| !holders(stream).any(|node| reachable.contains(node)));
-        // A removed server has no name any more.
-        let name = |node| machine.node(node).map_or_else(|| node.to_string(), |known| known.name.clone());
+        let name = |node| machine.node(node).map_or(REMOVED_SERVER, |known| known.name.as_str()).to_owned();
         let streams = offline.map(|stream| OfflineStream {
             account: stream.account.to_string(),
             name: stream.config.name.clone(),

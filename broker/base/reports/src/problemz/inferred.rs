@@ -12,6 +12,7 @@ use crate::healthz;
 
 const NO_LEADER: &str = "no leader";
 const ALL_OFFLINE: &str = "all replicas are offline";
+const ALL_REMOVED: &str = "all its servers were removed";
 
 #[must_use]
 pub fn server_offline(name: &str) -> Problem {
@@ -40,10 +41,15 @@ pub fn all_replicas_offline(stream: Affected) -> Problem {
     STREAM_UNAVAILABLE.of(stream, ALL_OFFLINE)
 }
 
+#[must_use]
+pub fn all_replicas_removed(stream: Affected) -> Problem {
+    STREAM_UNAVAILABLE.of(stream, ALL_REMOVED)
+}
+
 /// Whether the problem is that a stream has no leader. A leader can report its stream as unavailable for other reasons.
 #[must_use]
 pub fn is_leaderless(problem: &Problem) -> bool {
-    problem.is(STREAM_UNAVAILABLE) && [NO_LEADER, ALL_OFFLINE].contains(&problem.cause.as_str())
+    problem.is(STREAM_UNAVAILABLE) && [NO_LEADER, ALL_OFFLINE, ALL_REMOVED].contains(&problem.cause.as_str())
 }
 
 /// The stream has a leader, but `server` sees none.

@@ -8,7 +8,7 @@ use levee_config::levee::Levee;
 use levee_protocol::api::backup::Verification;
 use levee_protocol::api::{StorageType, key_token};
 use levee_protocol::command::meta::StreamAssignment;
-use levee_protocol::ids::{GroupId, NodeId};
+use levee_protocol::ids::{GroupId, NodeId, REMOVED_SERVER};
 use levee_protocol::time::{Nanos, Timestamp};
 use levee_protocol::topic::in_effect;
 use levee_raft::{Group, GroupStatus, ReplicaStatus};
@@ -117,7 +117,7 @@ fn add_cluster(
     let last_backup = jetstream.nodes.meta().read(|meta| {
         let offline = meta.nodes().filter(|node| !is_online(node.id));
         found.extend(offline.map(|node| inferred::server_offline(&node.name)));
-        found.extend(meta.all_streams().filter_map(|stream| connectivity.missing_quorum(stream)));
+        found.extend(meta.all_streams().filter_map(|stream| connectivity.missing_quorum(meta, stream)));
         partitions::add(meta, found);
         found.extend(meta.last_verification().as_ref().and_then(damaged_backup));
         meta.last_backup()
@@ -206,7 +206,11 @@ fn add_followers(
         let kind = if is_at_risk && votes { kinds::QUORUM_AT_RISK } else { kinds::STREAM_DEGRADED };
         let server = jetstream.nodes.name(follower.node);
         let progress = if state == CATCHING_UP { progress(group, follower) } else { String::new() };
-        found.push(kind.of(stream.clone().on(&server), format!("{server} {state}{progress}")));
+        let cause = match server.as_str() {
+            REMOVED_SERVER => "one of its servers was removed".to_owned(),
+            _ => format!("{server} {state}{progress}"),
+        };
+        found.push(kind.of(stream.clone().on(&server), cause));
     }
     if is_at_risk && !has_impaired_voter {
         let voters: Vec<String> = status.voters.iter().map(|node| jetstream.nodes.name(*node)).collect();

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use levee_broker_core::meta::MetaMachine;
 use levee_meta::nodes::Nodes;
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::NodeId;
@@ -44,7 +45,7 @@ impl<'a> Connectivity<'a> {
     }
 
     /// The problem of a stream, if this server reaches no quorum of its replicas.
-    pub(super) fn missing_quorum(&self, stream: &StreamAssignment) -> Option<Problem> {
+    pub(super) fn missing_quorum(&self, meta: &MetaMachine, stream: &StreamAssignment) -> Option<Problem> {
         let voters = members::voters(stream);
         let is_quorum = |count: usize| 2 * count > voters.len();
         if is_quorum(voters.iter().filter(|node| self.reaches(**node)).count()) {
@@ -55,6 +56,8 @@ impl<'a> Connectivity<'a> {
             self.cut_off(affected)
         } else if members::holders(stream).any(|node| self.runs(*node)) {
             inferred::no_leader(affected)
+        } else if members::holders(stream).all(|node| meta.node(*node).is_none()) {
+            inferred::all_replicas_removed(affected)
         } else {
             inferred::all_replicas_offline(affected)
         })
