@@ -15,8 +15,8 @@ use serde_json::json;
 
 use self::observation::Observation;
 use self::summary::Summary;
-use crate::EXIT_PROBLEMS;
 use crate::connection::Connection;
+use crate::exit::Exit;
 use crate::reports::{Responder, discover};
 use crate::table::print;
 
@@ -35,7 +35,7 @@ const ROUNDS_TIMEOUT: Duration = Duration::from_secs(5);
 /// clients, or if a replica is missing or behind.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Status {
-    /// List all streams with their leaders, not only the first that are down or at risk, and all Kafka topics and groups.
+    /// List all streams with their leaders and sizes, not only the first that are down or at risk, and all Kafka topics and groups.
     #[arg(long)]
     streams: bool,
     /// Print JSON, with all streams.
@@ -62,7 +62,7 @@ impl Status {
                 self.connection.context.as_deref().filter(|name| !name.is_empty()),
             ));
         }
-        Ok(if summary.healthy { ExitCode::SUCCESS } else { EXIT_PROBLEMS.into() })
+        Ok(Exit::problem_if(!summary.healthy))
     }
 
     async fn settled_summary(&self, client: &Client) -> anyhow::Result<Summary> {

@@ -5,29 +5,20 @@ use std::collections::BTreeSet;
 use indicatif::{HumanBytes, HumanCount};
 use levee_kafka_wire::report::{Group, Report, Topic};
 
-use super::report::Streams;
-use crate::table::{self, NONE};
-
-const SHOWN_MAX: usize = 10;
+use super::report::{Streams, section};
+use crate::table::NONE;
 
 pub(super) fn render(report: &Report, listed: Streams) -> String {
     let topics = ["ACCOUNT", "KAFKA TOPIC", "PARTITIONS", "RECORDS", "SIZE"];
     let groups = ["ACCOUNT", "KAFKA GROUP", "STATE", "MEMBERS", "LAG"];
     let offline = report.topics.iter().filter(|topic| online_partitions(topic) < topic.partition_count);
     let offline: BTreeSet<(&str, &str)> = offline.map(|topic| (&*topic.account, &*topic.name)).collect();
-    section(topics, report.topics.iter().map(topic_row), listed)
-        + &section(groups, report.groups.iter().map(|group| group_row(group, &offline)), listed)
-}
-
-fn section(header: [&str; 5], rows: impl ExactSizeIterator<Item = [String; 5]>, listed: Streams) -> String {
-    match (rows.len(), listed) {
-        (0, _) => String::new(),
-        (..=SHOWN_MAX, _) | (_, Streams::All) => table::render(header, rows) + "\n",
-        (all, Streams::Unhealthy) => {
-            let shown = table::render(header, rows.take(SHOWN_MAX));
-            format!("{shown}... and {} more; --streams lists all\n\n", all - SHOWN_MAX)
-        }
-    }
+    // Almost every stream is a topic, whether or not a Kafka client uses it.
+    let topics = match listed {
+        Streams::All => section(topics, report.topics.iter().map(topic_row), listed),
+        Streams::Unhealthy => String::new(),
+    };
+    topics + &section(groups, report.groups.iter().map(|group| group_row(group, &offline)), listed)
 }
 
 fn online_partitions(topic: &Topic) -> usize {

@@ -1,5 +1,6 @@
 //! The text that `levee status` prints.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::path::Path;
@@ -16,6 +17,7 @@ use crate::table::{self, NONE, count, printable};
 
 /// So that the servers stay on the screen when one of them fails with thousands of streams.
 const UNHEALTHY_SHOWN_MAX: usize = 20;
+const SECTION_ROWS_MAX: usize = 10;
 const PROBLEMS_PER_KIND_MAX: usize = 5;
 /// Where the package installs the runbooks, and the alerts link to. Without the package, they are in the source tree.
 const INSTALLED_RUNBOOKS: &str = "/usr/share/doc/levee/reference/runbooks.md";
@@ -38,7 +40,7 @@ pub(super) fn render(summary: &Summary, listed: Streams, context: Option<&str>) 
     let mut text = problems(&summary.problem_details) + &purges(&summary.removed_accounts, context);
     if shown > 0 {
         let header =
-            ["ACCOUNT", "STREAM", "CONDITION", "LEADER", "REPLICAS", "MESSAGES", "FSYNC", "PROBLEMS"];
+            ["ACCOUNT", "STREAM", "CONDITION", "LEADER", "REPLICAS", "MESSAGES", "SIZE", "FSYNC", "PROBLEMS"];
         text += &table::render(
             header,
             summary.streams.iter().take(shown).flat_map(|stream| stream_rows(stream, listed)),
@@ -51,9 +53,40 @@ pub(super) fn render(summary: &Summary, listed: Streams, context: Option<&str>) 
     let header = ["SERVER", "STATE", "VERSION", "UPTIME", "CLIENTS", "LEADERS", "REPLICAS", "STORED"];
     text += &table::render(header, summary.servers.iter().map(server_row));
     text.push('\n');
+    text += &exhausted(&summary.streams, listed);
     text += &kafka::render(&summary.kafka, listed);
     let _ = writeln!(text, "{}", printable(&verdict(summary)));
     text
+}
+
+/// A table, of which only the first rows are shown unless all streams are listed.
+pub(super) fn section<const N: usize>(
+    header: [&str; N],
+    rows: impl ExactSizeIterator<Item = [String; N]>,
+    listed: Streams,
+) -> String {
+    match (rows.len(), listed) {
+        (0, _) => String::new(),
+        (..=SECTION_ROWS_MAX, _) | (_, Streams::All) => table::render(header, rows) + "\n",
+        (all, Streams::Unhealthy) => {
+            let shown = table::render(header, rows.take(SECTION_ROWS_MAX));
+            format!("{shown}... and {} more; --streams lists all\n\n", all - SECTION_ROWS_MAX)
+        }
+    }
+}
+
+/// The queues that keep messages which no worker will get again, the fullest first.
+fn exhausted(streams: &[Stream], listed: Streams) -> String {
+    let mut queues: Vec<&Stream> = streams.iter().filter(|stream| stream.exhausted_messages > 0).collect();
+    if queues.is_empty() {
+        return String::new();
+    }
+    queues.sort_by_key(|queue| Reverse(queue.exhausted_messages));
+    let rows = queues.into_iter().map(|queue| {
+        [queue.account.clone(), queue.name.clone(), HumanCount(queue.exhausted_messages).to_string()]
+    });
+    "These messages have exhausted their deliveries (max_deliver), and stay in their queue:\n".to_owned()
+        + &section(["ACCOUNT", "STREAM", "EXHAUSTED"], rows, listed)
 }
 
 fn problems(all: &[Problem]) -> String {
@@ -130,7 +163,7 @@ fn conditions(Conditions { working, at_risk, down }: Conditions) -> String {
 }
 
 /// The row of a stream, and below it those of its partitions.
-fn stream_rows(stream: &Stream, listed: Streams) -> Vec<[String; 8]> {
+fn stream_rows(stream: &Stream, listed: Streams) -> Vec<[String; 9]> {
     let partitions: Vec<&Stream> = match listed {
         Streams::All => stream.partitions.iter().collect(),
         Streams::Unhealthy => stream
@@ -140,11 +173,11 @@ fn stream_rows(stream: &Stream, listed: Streams) -> Vec<[String; 8]> {
             .take(PROBLEMS_PER_KIND_MAX)
             .collect(),
     };
-    let below = partitions.into_iter().map(|one| stream_row(one, format!("  {}", one.name)));
-    [stream_row(stream, stream.name.clone())].into_iter().chain(below).collect()
+    let below = partitions.into_iter().map(|one| stream_row(one, format!("  {}", one.name), listed));
+    [stream_row(stream, stream.name.clone(), listed)].into_iter().chain(below).collect()
 }
 
-fn stream_row(stream: &Stream, name: String) -> [String; 8] {
+fn stream_row(stream: &Stream, name: String, listed: Streams) -> [String; 9] {
     let leaders = stream.partitions.iter().chain([stream]).filter_map(|one| one.leader.as_deref());
     let leaders = Vec::from_iter(BTreeSet::from_iter(leaders));
     [
@@ -154,6 +187,12 @@ fn stream_row(stream: &Stream, name: String) -> [String; 8] {
         if leaders.is_empty() { NONE.to_owned() } else { leaders.join(",") },
         Vec::from_iter(stream.replicas.iter().map(String::as_str)).join(","),
         stream.messages.map_or_else(|| NONE.to_owned(), |messages| HumanCount(messages).to_string()),
+        match listed {
+            Streams::All => {
+                stream.bytes.map_or_else(|| NONE.to_owned(), |bytes| HumanBytes(bytes).to_string())
+            }
+            Streams::Unhealthy => String::new(),
+        },
         stream.fsync.unwrap_or_default().to_owned(),
         stream.problems.join("; "),
     ]

@@ -65,6 +65,10 @@ pub(super) struct Stream {
     pub(super) replicas: BTreeSet<String>,
     /// `None` if no replica responded, of the stream or of one of its partitions.
     pub(super) messages: Option<u64>,
+    /// The size of those messages in one replica.
+    pub(super) bytes: Option<u64>,
+    /// Those that stay in a work queue or an interest stream because they have exceeded `max_deliver`.
+    pub(super) exhausted_messages: u64,
     /// `background` if it acknowledges publishes before the sync.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) fsync: Option<&'static str>,
@@ -179,6 +183,8 @@ impl Stream {
             leader,
             replicas: stream.servers.clone(),
             messages: stream.state.as_ref().map(|state| state.messages),
+            bytes: stream.state.as_ref().map(|state| state.bytes),
+            exhausted_messages: stream.exhausted_messages,
             fsync,
             problems: own.map(|problem| problem.cause.clone()).chain(of_partitions).collect(),
             partitions,

@@ -161,6 +161,9 @@ pub struct Stream {
     #[serde(deserialize_with = "known_config", skip_serializing_if = "is_default")]
     pub config: Option<StreamConfig>,
     pub state: StreamState,
+    /// The messages that stay in a queue because they have exceeded `max_deliver`. Only Levee counts them.
+    #[serde(skip_serializing_if = "is_default")]
+    pub exhausted_messages: u64,
     /// On request.
     #[serde(skip_serializing_if = "is_default")]
     pub consumer_detail: Option<Vec<Consumer>>,

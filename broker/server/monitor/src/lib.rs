@@ -462,6 +462,7 @@ fn stream_report(
         cluster: Some(cluster),
         config: Some(info.config),
         state,
+        exhausted_messages: replica.read(|machine, _| machine.num_exhausted()),
         mirror: info.mirror,
         sources: info.sources,
         ..jsz::Stream::default()

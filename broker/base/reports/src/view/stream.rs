@@ -24,6 +24,8 @@ pub struct Stream {
     pub config: Option<StreamConfig>,
     /// `None` if no replica has reported, of the stream or of one of its partitions.
     pub state: Option<StreamState>,
+    /// See [`jsz::Stream::exhausted_messages`].
+    pub exhausted_messages: u64,
     pub cluster: ClusterInfo,
     pub mirror: Option<StreamSourceInfo>,
     pub sources: Vec<StreamSourceInfo>,
@@ -75,6 +77,7 @@ impl Stream {
             created: replica.created.to_string(),
             config: replica.config,
             state: Some(replica.state),
+            exhausted_messages: replica.exhausted_messages,
             mirror: replica.mirror,
             sources: replica.sources,
             is_leader: cluster.leader == server,
@@ -181,6 +184,7 @@ impl Stream {
             created: created.cloned().unwrap_or_default(),
             config: topic::whole_config(partitions.iter().filter_map(|one| one.config.as_ref())),
             state,
+            exhausted_messages: partitions.iter().map(|one| one.exhausted_messages).sum(),
             mirror: mirror.map(|mut mirror| {
                 name.clone_into(&mut mirror.name);
                 mirror

@@ -181,7 +181,9 @@ fn the_sums_of_a_stream_are_unknown_while_a_partition_has_not_reported() {
 fn a_report_has_the_fields_that_the_console_of_an_earlier_release_reads() {
     let sent = json!(replica("S", "n1", "n1", 1));
 
-    let fields = Vec::from_iter(sent.as_object().unwrap().keys().map(String::as_str)).join(" ");
-
-    assert_eq!(fields, "account name created config state cluster mirror sources extras is_leader consumers");
+    for field in
+        "account name created config state cluster mirror sources extras is_leader consumers".split(' ')
+    {
+        assert!(sent.get(field).is_some(), "{field}");
+    }
 }

@@ -35,6 +35,20 @@ impl StreamMachine {
         self.config().is_some_and(|config| config.retention != RetentionPolicy::Limits)
     }
 
+    /// The number of messages that stay in a work queue or an interest stream because they have exceeded a consumer's
+    /// `max_deliver`.
+    #[must_use]
+    pub fn num_exhausted(&self) -> u64 {
+        if !self.acks_remove() {
+            return 0;
+        }
+        let exhausted = self.consumers().flat_map(|(_, ledger)| ledger.ack_state().exhausted.keys().copied());
+        let mut seqs: Vec<Seq> = exhausted.filter(|seq| self.stored().contains(*seq)).collect();
+        seqs.sort_unstable();
+        seqs.dedup();
+        seqs.len() as u64
+    }
+
     /// Why the stream refuses writes, if it is a standby or fenced.
     #[must_use]
     pub fn role_error(&self) -> Option<ApiError> {
