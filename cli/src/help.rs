@@ -69,6 +69,7 @@ const EXAMPLES: &[&str] = &[
     "levee erase KV_profiles --subject '$KV.profiles.ann' --account APP",
     "levee export > streams.yaml",
     "levee init n1=10.0.0.1 n2=10.0.0.2 n3=10.0.0.3",
+    "levee init n1=10.0.0.1 n2=10.0.0.2 n3=10.0.0.3 --protocols kafka,mqtt,http",
     "levee lanes JOBS workers",
     "levee man-pages /usr/local/share/man/man1",
     "levee migrate --from nats://old:4222 --server nats://new:4222 --dry-run",

@@ -7,6 +7,7 @@
 //!   DIR/certs/                   the directory of `levee certs`, with the authority's key
 //! ```
 
+mod listeners;
 mod templates;
 
 use std::collections::BTreeSet;
@@ -18,10 +19,12 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, bail, ensure};
 
+use self::listeners::Listener;
 use crate::certs::names::{self, Server};
 use crate::certs::{self, Directory, Existing, Subject};
 use crate::config::directory::{ACCOUNTS, CERTS, CONFIGURATION, link_accounts};
 use crate::config::{contexts, password};
+use crate::exit::OrInvalid as _;
 use crate::table::print;
 
 pub(crate) const DEFAULT_NAME: &str = "prod";
@@ -44,16 +47,21 @@ pub(crate) struct Init {
     /// The directory to create. [default: the cluster's name]
     #[arg(long)]
     dir: Option<PathBuf>,
+    /// Also serve these protocols besides NATS, with the same certificates and logins.
+    #[arg(long, value_name = "LIST", value_delimiter = ',')]
+    protocols: Vec<Listener>,
 }
 
 impl Init {
     /// Writes the files and prints the next steps.
-    pub(crate) fn run(self) -> ExitCode {
+    pub(crate) fn run(mut self) -> ExitCode {
+        self.protocols.sort_unstable();
+        self.protocols.dedup();
         crate::run("init", async move { self.create() })
     }
 
     fn create(&self) -> anyhow::Result<()> {
-        self.check_servers()?;
+        self.check_servers().or_invalid()?;
         let dir = self.dir.as_deref().unwrap_or_else(|| Path::new(&self.name));
         match create_private(dir) {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {
@@ -66,7 +74,7 @@ impl Init {
             let _ = fs::remove_dir_all(dir);
             return Err(error);
         }
-        print(&templates::next_steps(dir, &self.servers));
+        print(&templates::next_steps(dir, &self.servers, &self.protocols));
         Ok(())
     }
 
@@ -105,7 +113,7 @@ impl Init {
             create_private(&own).with_context(|| format!("can not create {}", own.display()))?;
             write_private(
                 &own.join(CONFIGURATION),
-                &templates::configuration(&self.name, server, &self.servers),
+                &templates::configuration(&self.name, server, &self.servers, &self.protocols),
             )?;
             link_accounts(&own)?;
             for file in [&authority, &pair.certificate, &pair.key] {

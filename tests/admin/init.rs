@@ -41,7 +41,8 @@ async fn secrets_are_random_private_and_never_overwritten() -> Result<()> {
 #[tokio::test]
 async fn every_kind_of_address_gives_a_valid_configuration() -> Result<()> {
     let dir = Dir::new("init")?;
-    levee(dir.path(), &["init", "1a=127.0.0.2,*.example.com", "b=[::1]", "c.d=localhost"]).await?;
+    let servers = ["1a=127.0.0.2,*.example.com", "b=[::1]", "c.d=localhost"];
+    levee(dir.path(), &[&["init", "--protocols", "http,kafka,mqtt,kafka"], &servers[..]].concat()).await?;
 
     for (name, listen) in [("1a", "127.0.0.2"), ("b", "[::1]"), ("c.d", "0.0.0.0")] {
         let own = dir.path().join("prod").join(name);
@@ -72,11 +73,13 @@ async fn a_refused_command_leaves_nothing() -> Result<()> {
         ("init n1=127.0.0.1 N1=127.0.0.2", "named twice"),
         ("init n1=127.0.0.1 n2=127.0.0.1", "levee dev"),
         ("init n1=127.0.0.1 --name a/b", "a cluster name"),
+        ("init n1=127.0.0.1 --protocols amqp", "kafka, mqtt, http"),
         (long.as_str(), "can not write"),
     ] {
         let finished = levee(dir.path(), &command.split(' ').collect::<Vec<_>>()).await?;
 
-        ensure!(finished.code != 0 && finished.stderr.contains(cause), "{command}: {finished:?}");
+        let code = if command == long { 1 } else { 2 };
+        ensure!(finished.code == code && finished.stderr.contains(cause), "{command}: {finished:?}");
         assert_eq!(fs::read_dir(dir.path())?.count(), 0, "{command}");
     }
     Ok(())

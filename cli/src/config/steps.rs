@@ -68,6 +68,7 @@ fn copy(dir: &Path, name: &str, host: &str, then: &str) -> String {
     )
 }
 
-fn word(text: &str) -> String {
+/// Any text as one word of a shell line.
+pub(crate) fn word(text: &str) -> String {
     shlex::Quoter::new().allow_nul(true).quote(text).expect("only a NUL can be refused").into_owned()
 }

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use super::listeners::{self, Blocks, Listener};
 use crate::certs::names::Server;
 use crate::config::address::{CLIENT_PORT, CLUSTER_PORT, bracketed, to_bind};
 use crate::config::directory::ACCOUNTS;
@@ -15,13 +16,19 @@ pub(super) struct Passwords {
     pub(super) ops: String,
 }
 
-pub(super) fn configuration(cluster: &str, server: &Server, all: &[Server]) -> String {
+pub(super) fn configuration(
+    cluster: &str,
+    server: &Server,
+    all: &[Server],
+    listeners: &[Listener],
+) -> String {
     let (name, host) = (&server.name, host(server));
     let routes: Vec<String> =
         all.iter().map(|other| format!("\"nats://{}:{CLUSTER_PORT}\"", self::host(other))).collect();
     let routes = routes.join(", ");
     let files = format!(r#"cert_file: "/etc/levee/{name}.pem", key_file: "/etc/levee/{name}.key""#);
     let bound = bracketed(to_bind(&server.hosts[0]));
+    let Blocks { top_level, levee } = listeners::blocks(listeners, server, &files);
     format!(
         r#"# All keys: /usr/share/doc/levee/reference/configuration.md
 server_name: "{name}"
@@ -42,14 +49,14 @@ cluster {{
   routes: [{routes}]
   tls {{ {files}, ca_file: "/etc/levee/ca.pem" }}
 }}
-
+{top_level}
 levee {{
   # Without the file .levee-store in store_dir, the volume is not mounted, and the server does not start.
   require_store_marker: true
   # The operator may act in every account, with --account and in the console.
   account_access: [{{ user: ops, accounts: ["*"] }}]
   console: read_write
-}}
+{levee}}}
 
 # `systemctl stop` closes the clients over this time.
 lame_duck_duration: "30s"
@@ -77,13 +84,14 @@ pub(super) fn client_urls(servers: &[Server]) -> String {
     urls.join(",")
 }
 
-pub(super) fn next_steps(dir: &Path, servers: &[Server]) -> String {
+pub(super) fn next_steps(dir: &Path, servers: &[Server], listeners: &[Listener]) -> String {
     let starts: String =
         servers.iter().map(|server| steps::start(dir, &server.name, &server.hosts[0])).collect();
     let [shown, ops, app, accounts] =
         [dir.to_owned(), dir.join("ops.json"), dir.join("app.json"), dir.join(ACCOUNTS)]
             .map(|path| steps::path(&path));
     let (host, flag, advice) = (host(&servers[0]), steps::dir_flag(dir), links::ADVICE);
+    let examples = listeners::examples(listeners, dir, servers);
     let warning = if servers.len() < 3 {
         "\nWith fewer than three servers, any failure stops the streams.\n"
     } else {
@@ -102,7 +110,7 @@ Operators:     levee status --context {ops}
 Applications:  nats --context {app} stream ls
 Console:       https://{host}:{MONITORING_PORT}/console, with the login in {ops}
 After edits:   levee config check{flag}
-{warning}"
+{examples}{warning}"
     )
 }
 
