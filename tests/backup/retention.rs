@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use async_nats::Client;
 use levee_tests::cluster::Cluster;
 use levee_tests::tier::{Class, ObjectStore, object_lock, s3_error};
 use serde_json::{Value, json};
 
 use crate::damage::{add_segment, ids, reports_damage, timer};
-use crate::fixture::{Backups, PROBLEMS, check, contents, create, fill, holds, single, stream, take};
+use crate::fixture::{Backups, PROBLEMS, check, contents, create, fill, holds, now, single, stream, take};
 
 /// A server with the stream `S`, and a bucket for its backups.
 async fn bucket() -> Result<(Cluster, Client, Backups)> {
@@ -205,6 +205,82 @@ async fn a_prune_deletes_no_part_of_a_backup_whose_manifest_is_denied() -> Resul
     assert_eq!(backups.ok("verify --all").await?.as_array().map(Vec::len), Some(2));
     deny(&backups, &format!("backups/{first}"))?;
     assert_eq!(backups.ok(&format!("prune --remove {first}")).await?["removed_parts"], 2);
+    Ok(())
+}
+
+/// Makes a backup, and returns its id and the name of its manifest.
+async fn back_up(backups: &Backups) -> Result<(String, String)> {
+    let id = backups.ok("create").await?["id"].as_str().context("no id")?.to_owned();
+    let manifest = format!("backups/{id}");
+    Ok((id, manifest))
+}
+
+/// Runs a command that must refuse, name the manifest, and say how to go on without it.
+async fn refuses(backups: &Backups, words: &str, manifest: &str) -> Result<()> {
+    let ran = backups.run(words).await?;
+    let explains = ran.errors.contains(manifest) && ran.errors.contains("with --backup");
+    ensure!(ran.code == Some(1) && explains, "{words}: {ran:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn no_restore_chooses_a_backup_while_that_of_a_lost_cluster_is_unreadable() -> Result<()> {
+    let (_lost, client, mut backups) = bucket().await?;
+    create(&client, "GONE", json!({})).await?;
+    fill(&client, "S.a", 1).await?;
+    let (old, manifest) = back_up(&backups).await?;
+    let until = format!("restore --overwrite --until {}", now(&client, "S").await?);
+    let (cluster, client, _) = single().await?;
+    backups.connect(&cluster, "sys");
+    create(&client, "S", json!({})).await?;
+    let (new, _) = back_up(&backups).await?;
+    let all_refuse = async || {
+        for words in ["restore", "restore --stream GONE", "restore --merge --stream S", until.as_str()] {
+            refuses(&backups, words, &manifest).await?;
+        }
+        backups.fails("verify --all", PROBLEMS, &manifest).await?;
+        backups.ok(&format!("restore --overwrite --dry-run --backup {new}")).await.map(drop)
+    };
+
+    deny(&backups, &manifest)?;
+    all_refuse().await?;
+    backups.store.intercept(|_| None)?;
+    backups.flip(&manifest)?;
+    all_refuse().await?;
+    backups.flip(&manifest)?;
+    backups.store.set_class(&manifest, Class::Archived)?;
+    all_refuse().await?;
+    backups.fails("restore", 1, "restore it from the archive").await?;
+
+    backups.store.set_class(&manifest, Class::Restored)?;
+    for words in ["restore", "restore --merge --stream S"] {
+        backups.fails(words, 1, "is of a new cluster").await?;
+    }
+    backups.ok(&format!("restore --overwrite --yes --backup {old}")).await?;
+    holds(&client, "S", 16).await
+}
+
+#[tokio::test]
+async fn an_unreadable_manifest_stops_only_the_restores_that_it_could_change() -> Result<()> {
+    let (_cluster, client, backups) = bucket().await?;
+    create(&client, "GONE", json!({})).await?;
+    back_up(&backups).await?;
+    let until = format!("restore --overwrite --dry-run --until {}", now(&client, "S").await?);
+    stream(&client, "DELETE", "GONE", Value::Null).await?;
+    let (after_time, _) = back_up(&backups).await?;
+    let (_, middle) = back_up(&backups).await?;
+    let (_, latest) = back_up(&backups).await?;
+
+    deny(&backups, &latest)?;
+    refuses(&backups, "restore --overwrite", &latest).await?;
+    backups.fails("verify", PROBLEMS, &latest).await?;
+
+    deny(&backups, &middle)?;
+    backups.ok("restore --overwrite --dry-run").await?;
+    // The backup after the time lacks a stream, so a later one may stand in.
+    refuses(&backups, &until, &middle).await?;
+    let ran = backups.run(&format!("{until} --backup {after_time}")).await?;
+    ensure!(ran.json["plan"].to_string().contains("GONE"), "{ran:?}");
     Ok(())
 }
 

@@ -79,6 +79,11 @@ impl Error {
         self.unusable_object().is_some()
     }
 
+    /// Turns a damaged or withheld object into a refusal that ends with `advice`. Other errors stay as they are.
+    pub(crate) fn advising(self, advice: &str) -> Self {
+        if self.is_unusable() { Self::Refused(format!("{self}; {advice}")) } else { self }
+    }
+
     pub(crate) fn malformed(reason: impl ToString) -> Self {
         Self::Cluster(levee_client::Error::Malformed(reason.to_string()))
     }

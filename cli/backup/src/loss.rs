@@ -15,31 +15,48 @@ pub(crate) struct Loss {
     pub(crate) description: String,
 }
 
-/// A loss that lies before `latest`, and that no restore has made up for. `selects` takes an account and a stream. Damage in
-/// another backup must not stop a restore, so that is skipped.
+/// What the backups before the latest show.
+#[derive(Default)]
+pub(crate) struct Search {
+    /// The last loss that the readable ones show, and that no restore has made up for.
+    pub(crate) loss: Option<Loss>,
+    /// The error of the latest unreadable manifest that may be the last of a lost cluster.
+    pub(crate) unread: Option<Error>,
+}
+
+/// Looks for a loss that lies before `latest`. `selects` takes an account and a stream.
 pub(crate) async fn before(
     repository: &Repository,
     latest: &Manifest,
     selects: impl Fn(&str, &str) -> bool + Copy,
-) -> Result<Option<Loss>, Error> {
-    let mut ids = repository.ids().await?;
+) -> Result<Search, Error> {
+    let (mut ids, mut search) = (repository.ids().await?, Search::default());
     ids.retain(|id| *id < latest.id());
-    let Some(oldest) = ids.first() else { return Ok(None) };
+    let Some(oldest) = ids.first() else { return Ok(search) };
     if usable(repository.manifest(oldest).await)?.is_some_and(|oldest| oldest.cluster == latest.cluster) {
-        return Ok(None);
+        return Ok(search);
     }
     let reads = futures::stream::iter(ids.iter().rev()).map(|id| repository.manifest(id));
-    let (mut reads, mut next) = (reads.buffered(CONCURRENT_REQUESTS), latest.clone());
+    let (mut reads, mut next, mut skipped) = (reads.buffered(CONCURRENT_REQUESTS), latest.clone(), None);
     while let Some(read) = reads.next().await {
-        let Some(earlier) = usable(read)? else { continue };
+        let earlier = match read {
+            Err(error) if error.is_unusable() => {
+                skipped = skipped.or(Some(error));
+                continue;
+            }
+            read => read?,
+        };
+        // What lies between two backups of one cluster is of that cluster too.
+        let unread = skipped.take().filter(|_| earlier.cluster != next.cluster);
+        search.unread = search.unread.or(unread);
         if between(repository, &earlier, &next, selects).await?.is_some()
             && let Some(loss) = between(repository, &earlier, latest, selects).await?
         {
-            return Ok(Some(loss));
+            return Ok(Search { loss: Some(loss), ..search });
         }
         next = earlier;
     }
-    Ok(None)
+    Ok(Search { loss: None, unread: search.unread.or(skipped) })
 }
 
 /// The loss, if `later` is of another cluster and has less than half as many messages as the streams that it lacks.

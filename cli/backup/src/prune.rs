@@ -245,7 +245,7 @@ async fn select(repository: &Repository, options: &Options, findings: &Findings)
         }
         let lost = match ids.last() {
             Some(latest) => {
-                loss::before(repository, &repository.manifest(latest).await?, |_, _| true).await?
+                loss::before(repository, &repository.manifest(latest).await?, |_, _| true).await?.loss
             }
             None => None,
         };

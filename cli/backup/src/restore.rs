@@ -160,23 +160,13 @@ pub async fn run(
 impl Run<'_> {
     /// Plans all accounts. The report has what is known by then, but no outcomes.
     async fn plan(&self) -> Result<(Vec<Account>, Report), Error> {
-        let (options, names) = (self.options, self.accounts()?);
+        let names = self.checked_accounts().await?;
         let mut report =
             Report { backup: self.point.first().id(), name_tags: self.name_tags(), ..Report::default() };
-        let is_whole_restore = options.account.is_none() && self.cluster.own.is_none();
-        let is_selected = |account: &str, stream: &str| {
-            (is_whole_restore || names.contains(&account)) && self.selects(stream)
-        };
-        if options.backup.is_none()
-            && options.until.is_none()
-            && let Some(loss) = loss::before(self.repository, self.point.first(), is_selected).await?
-        {
-            return Err(Error::Refused(format!("{}; choose one of them with --backup", loss.description)));
-        }
         self.check_own_account(&names, &mut report)?;
         self.repository.list_parts().await?;
         let omitted = self.point.manifests.iter().flat_map(|manifest| &manifest.left_out);
-        for one in omitted.filter(|one| is_selected(&one.account, &one.stream)) {
+        for one in omitted.filter(|one| self.selects_in(&names, &one.account, &one.stream)) {
             let reason = format!("the backup lacks it, or has an earlier state: {}", one.reason);
             report.left_out.push(Omission { reason, ..one.clone() });
         }
@@ -236,6 +226,34 @@ impl Run<'_> {
         Ok(Account { name: name.to_owned(), api, plan, discarded, resources })
     }
 
+    /// Like [`Self::accounts`], but fails if the latest backup was taken by default, and may be that of a lost cluster's successor.
+    async fn checked_accounts(&self) -> Result<Vec<&str>, Error> {
+        let names = self.accounts();
+        if self.options.backup.is_some()
+            || self.options.until.is_some()
+            || matches!(names, Err(Error::Invalid(_)))
+        {
+            return names;
+        }
+        // A loss may be the reason why the backup lacks an account or a stream that the options name.
+        let is_selected = |account: &str, stream: &str| match &names {
+            Ok(names) => self.selects_in(names, account, stream),
+            Err(_) => self.selects(stream),
+        };
+        let latest = self.point.first();
+        let search = loss::before(self.repository, latest, is_selected).await?;
+        if let Some(error) = search.unread {
+            return Err(error.advising(&format!(
+                "it may be the last backup of a lost cluster, so to go on without it, name a backup with --backup; the latest is {}",
+                latest.id()
+            )));
+        }
+        if let Some(loss) = search.loss {
+            return Err(Error::Refused(format!("{}; choose one of them with --backup", loss.description)));
+        }
+        names
+    }
+
     /// The accounts of the backup that are to be restored. Fails if the options name something else.
     fn accounts(&self) -> Result<Vec<&str>, Error> {
         let (options, refuse) = (self.options, |why: String| Err(Error::Refused(why)));
@@ -282,6 +300,12 @@ impl Run<'_> {
             }
             _ => Ok(accounts.into_iter().collect()),
         }
+    }
+
+    /// Whether a stream is to be restored, given the [`Self::accounts`].
+    fn selects_in(&self, accounts: &[&str], account: &str, stream: &str) -> bool {
+        let is_whole_restore = self.options.account.is_none() && self.cluster.own.is_none();
+        (is_whole_restore || accounts.contains(&account)) && self.selects(stream)
     }
 
     fn selects(&self, stream: &str) -> bool {

@@ -42,7 +42,7 @@ struct Merge {
 
 impl Run<'_> {
     pub(super) async fn merge(&self) -> Result<Report, Error> {
-        let (options, accounts) = (self.options, self.accounts()?);
+        let (options, accounts) = (self.options, self.checked_accounts().await?);
         let ([account], false) = (&accounts[..], options.streams.is_empty()) else {
             return Err(Error::Invalid("--merge needs --stream".to_owned()));
         };

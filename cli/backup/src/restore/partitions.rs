@@ -7,7 +7,7 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use levee_protocol::topic::{PartitionName, partition_name, whole_config};
 
 use super::keep;
-use super::point::{Entry, Point};
+use super::point::{Entry, Point, WITHOUT_LATER};
 use super::saved::Saved;
 use crate::format::Manifest;
 use crate::repository::CONCURRENT_REQUESTS;
@@ -44,10 +44,9 @@ impl Point {
             if !histories.values().any(is_open) {
                 break;
             }
-            let mut found = match manifest.get_or_try_init(|| repository.manifest(id)).await {
-                Err(Error::Damaged { .. }) => continue,
-                manifest => entries_in(manifest?, backup, account, family),
-            };
+            let read = manifest.get_or_try_init(|| repository.manifest(id)).await;
+            let manifest = read.map_err(|error| error.advising(WITHOUT_LATER))?;
+            let mut found = entries_in(manifest, backup, account, family);
             found.retain(|entry| {
                 self.is_after_time(account, entry) && histories.get(&history_of(entry)).is_none_or(is_open)
             });

@@ -20,6 +20,11 @@ use crate::error::usable;
 use crate::format::{self, Manifest, StreamEntry, StreamIndex};
 use crate::{Error, Repository};
 
+/// The ways to go on without a manifest: the chosen one, one that has the state at the time, and one that stands in for that.
+const WITHOUT_CHOSEN: &str = "to go on without it, name another backup with --backup";
+const WITHOUT_NEEDED: &str = "to go on without it, name another backup with --backup, and leave out --until";
+pub(super) const WITHOUT_LATER: &str = "to go on without it, name the backup before it with --backup";
+
 /// The backups that a restore reads.
 pub(super) struct Point {
     /// Oldest first. There are several only for a point in time.
@@ -61,7 +66,8 @@ impl Point {
         let (until, skips_damaged) = (options.until.map(|until| until.0), options.skip_damaged);
         let latest = repository.choose(options.backup.as_deref()).await?;
         let Some(until) = until else {
-            let manifests = vec![repository.manifest(&latest).await?];
+            let manifests =
+                vec![repository.manifest(&latest).await.map_err(|error| error.advising(WITHOUT_CHOSEN))?];
             return Ok(Self {
                 manifests,
                 until,
@@ -79,7 +85,8 @@ impl Point {
         while manifests.first().is_none_or(|first: &Manifest| first.finished > until)
             && let Some(id) = ids.pop()
         {
-            manifests.insert(0, repository.manifest(&id).await?);
+            manifests
+                .insert(0, repository.manifest(&id).await.map_err(|error| error.advising(WITHOUT_NEEDED))?);
         }
         // Otherwise the messages since that backup would seem to be restored, and `--overwrite` would delete them.
         if let Some(last) = manifests.last().filter(|last| last.finished < until) {
@@ -225,8 +232,10 @@ impl Point {
         let is_intact = |cut: &Cut| self.findings.check(cut.index.parts()).is_ok();
         let Some(last) = cuts.last().filter(|last| !is_intact(last)) else { return Ok(None) };
         for (id, manifest) in &self.later {
-            let Some(manifest) = usable(manifest.get_or_try_init(|| repository.manifest(id)).await)? else {
-                continue;
+            let manifest = match manifest.get_or_try_init(|| repository.manifest(id)).await {
+                // Any whole copy will do. But `--skip-damaged` would give up messages that this backup may have.
+                Err(error) if error.is_unusable() && !self.skips_damaged => continue,
+                read => read.map_err(|error| error.advising(WITHOUT_LATER))?,
             };
             let Some(entry) = manifest.account(account).and_then(|streams| streams.stream(&last.name)) else {
                 continue;
@@ -255,7 +264,8 @@ impl Point {
         let (name, mut found) = (cuts[0].name.clone(), Vec::new());
         let before_split = PartitionName::parse(&name).filter(|own| own.index == 0).map(|own| own.stream);
         for (id, manifest) in self.earlier.iter().rev() {
-            let manifest = manifest.get_or_try_init(|| repository.manifest(id)).await?;
+            let read = manifest.get_or_try_init(|| repository.manifest(id)).await;
+            let manifest = read.map_err(|error| error.advising(WITHOUT_NEEDED))?;
             if manifest.finished < lineage.born {
                 break;
             }
