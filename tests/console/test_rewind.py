@@ -127,3 +127,29 @@ async def test_a_rewind_reaches_messages_in_the_object_store(start, nats, tmp_pa
     await node.levee("rewind", "S", "C", "--to", time)
 
     assert await drain(client, 1) == "b"
+
+
+@pytest.mark.parametrize("retention", ["interest", "workqueue"])
+@pytest.mark.parametrize(
+    "metadata", [{}, {"levee.partitions": "2", "levee.key": "token:1"}], ids=["plain", "partitioned"]
+)
+async def test_a_rewind_delivers_an_exhausted_message_that_the_stream_keeps(node, nats, retention, metadata):
+    await node.api.create_stream("S", "s.*", retention=retention, metadata=metadata)
+    await node.api.create_consumer("S", "C", max_deliver=1)
+    await publish(node.api, "a")
+    client = await nats(node)
+    js = client.jetstream(timeout=TIMEOUT)
+    worker = await js.pull_subscribe_bind("C", "S")
+    await (await worker.fetch(1, TIMEOUT))[0].nak()
+    await node.api.publish("s.b", "b")
+    (message,) = await worker.fetch(1, TIMEOUT)
+
+    async def is_exhausted():
+        return (await js.consumer_info("S", "C")).num_ack_pending == 1
+
+    await until(is_exhausted)
+    # This moves the ack floor past the exhausted message.
+    await message.ack_sync(TIMEOUT)
+    await node.levee("rewind", "S", "C", "--to", "0s")
+
+    assert await drain(client, 1) == "a"

@@ -84,9 +84,8 @@ pub(super) fn resolve(
         let seq = match position {
             ResetPosition::Sequence(seq) => Seq(seq).max(first),
             // The consumer may lag behind that time, perhaps in one partition only, and a rewind must skip nothing.
-            ResetPosition::Time(time) => {
-                since(time)?.min(ledger.ack_state().floor().stream.next().max(first).max(start))
-            }
+            // The ack floor would not do: it passes exhausted messages, which an interest stream would then remove.
+            ResetPosition::Time(time) => since(time)?.min(ledger.first_needed().max(first).max(start)),
         };
         let cause = if seq > end {
             "beyond the stream's end"

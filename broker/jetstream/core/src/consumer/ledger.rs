@@ -249,7 +249,7 @@ impl Ledger {
 
     /// The lowest sequence for which [`Ledger::needs`] can be true.
     #[must_use]
-    pub(crate) fn first_needed(&self) -> Seq {
+    pub fn first_needed(&self) -> Seq {
         let marks = &self.ack_state;
         let unacked = marks.unacked.keys().next().copied();
         let exhausted = marks.exhausted.keys().next().copied();
