@@ -3,7 +3,8 @@
 use std::process::ExitCode;
 
 use anyhow::Context as _;
-use levee_protocol::api::{ApiError, ResetPosition, call};
+use levee_protocol::api::{ApiError, ResetPosition, RetentionPolicy, StreamInfo, call};
+use levee_protocol::ids::{ConsumerName, StreamName};
 use levee_protocol::time::Timestamp;
 use serde_json::json;
 
@@ -18,12 +19,16 @@ const INVALID: u8 = 2;
 ///
 /// It covers all partitions of a stream, and the workers can stay connected. It skips nothing: a consumer that has not reached that
 /// time continues at its first unacknowledged message.
+///
+/// To rewind a Kafka group, use the console or Kafka's tools.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Rewind {
     /// The stream.
-    stream: String,
+    #[arg(value_parser = StreamName::parse)]
+    stream: StreamName,
     /// The consumer.
-    consumer: String,
+    #[arg(value_parser = ConsumerName::parse)]
+    consumer: ConsumerName,
     /// An RFC 3339 time, or a time span before now such as 2h or 7d.
     #[arg(long, value_name = "TIME", value_parser = time)]
     to: Timestamp,
@@ -40,7 +45,7 @@ impl Rewind {
     }
 
     async fn rewind(&self) -> anyhow::Result<ExitCode> {
-        let Self { stream, consumer, to, .. } = self;
+        let (stream, consumer, to) = (self.stream.as_str(), self.consumer.as_str(), &self.to);
         let client = self.connection.client("levee rewind").await?;
         let what = printable(&format!("consumer {consumer} of stream {stream}"));
         let pending =
@@ -57,6 +62,24 @@ impl Rewind {
         } else {
             print(&format!("Rewound {what} to {to}. It has {} to deliver.\n", count(pending, "message")));
         }
+        // A user may be permitted only to reset its consumer.
+        let caveat = match client.call(call::stream_info(stream)).await {
+            Ok(info) => removals(&info, *to),
+            Err(error) => Some(format!("It is unknown how far back the stream's messages go: {error}")),
+        };
+        if let Some(caveat) = caveat {
+            eprintln!("{caveat}");
+        }
         Ok(ExitCode::SUCCESS)
     }
+}
+
+/// Why a replay from this time may lack messages.
+fn removals(StreamInfo { config, state, .. }: &StreamInfo, to: Timestamp) -> Option<String> {
+    if config.retention != RetentionPolicy::Limits {
+        return Some("The stream removes acknowledged messages, and those do not return.".to_owned());
+    }
+    let oldest = if state.messages == 0 { state.last_ts } else { state.first_ts };
+    (state.last_seq.0 > state.messages && oldest > to)
+        .then(|| format!("The stream has no message from before {oldest}, and removed ones do not return."))
 }

@@ -4,7 +4,7 @@ import json
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from pages import act, fact, refused
+from pages import act, button, fact, fill, refused
 from playwright.async_api import expect
 from support.harness import TIMEOUT, until
 
@@ -103,6 +103,7 @@ async def test_the_command_says_why_it_cannot_rewind(node, metadata):
         ("late", "1h", 2, f"before the consumer's start, {time}"),
         ("late", "2200-01-01T00:00:00Z", 2, "is in the future"),
         ("late", "noon", 2, "expected a time"),
+        ("a.b", "1h", 2, "invalid value 'a.b'"),
         ("none", "1h", 1, "consumer not found"),
     ]:
         assert error in await node.levee("rewind", "S", consumer, "--to", to, expect=status)
@@ -153,3 +154,26 @@ async def test_a_rewind_delivers_an_exhausted_message_that_the_stream_keeps(node
     await node.levee("rewind", "S", "C", "--to", "0s")
 
     assert await drain(client, 1) == "a"
+
+
+@pytest.mark.parametrize(
+    ("config", "caveat"),
+    [
+        ({"max_msgs": 1}, "The stream has no message from before 20"),
+        ({"retention": "workqueue"}, "The stream removes acknowledged messages"),
+    ],
+    ids=["limit", "workqueue"],
+)
+async def test_a_rewind_says_that_removed_messages_do_not_return(node, page, config, caveat):
+    await node.api.create_stream("S", "s.*", **config)
+    await node.api.create_consumer("S", "C")
+    for _ in range(2):
+        await node.api.publish("s.a")
+    dialog = page.get_by_role("dialog")
+    await page.goto(node.console + "#/consumers/S/C")
+
+    await button(page, "Reset").click()
+    await fill(dialog, {"Continue at": "7d"})
+
+    await expect(dialog).to_contain_text(caveat)
+    assert caveat in await node.levee("rewind", "S", "C", "--to", "7d")

@@ -3,11 +3,12 @@
 import { useState } from "preact/hooks";
 
 import { jetstream } from "../../api/client";
-import { type Consumer, storingStream } from "../../api/streams";
+import { type Consumer, storingStream, type Stream } from "../../api/streams";
 import { FormDialog } from "../../components/Dialog";
 import { Input } from "../../components/Field";
 import { PartitionSelect } from "../../components/PartitionSelect";
-import { plural } from "../../lib/format";
+import { Notice } from "../../components/States";
+import { localTime, plural } from "../../lib/format";
 import type { Int } from "../../lib/json";
 import { readSequence, readTime, TIME_EXAMPLE } from "../../lib/units";
 import { useStream } from "../streams/role";
@@ -20,7 +21,8 @@ type Position = { sequence: bigint } | { time: string };
 export function ResetDialog({ consumer: { stream_name, name, config, spanning } }: { consumer: Consumer }) {
   const [text, setText] = useState("");
   const [partition, setPartition] = useState<string>();
-  const partitions = useStream(stream_name)?.partition_count;
+  const details = useStream(stream_name);
+  const caveat = details && removals(details, readTime(text.trim()));
   const isMovable = MOVABLE_POLICIES.includes(config.deliver_policy ?? "all");
   const isEverywhere = spanning && partition === undefined;
   const reset = async () => {
@@ -47,7 +49,7 @@ export function ResetDialog({ consumer: { stream_name, name, config, spanning } 
           : `Its deliver policy, “${config.deliver_policy ?? ""}”, allows no reset to a time or a sequence.`}
       </p>
       <PartitionSelect
-        count={partitions}
+        count={details?.partition_count}
         value={partition}
         onChange={setPartition}
         hint={isMovable ? "Select one to give a sequence, which is the offset plus one." : undefined}
@@ -61,8 +63,20 @@ export function ResetDialog({ consumer: { stream_name, name, config, spanning } 
           onChange={setText}
         />
       )}
+      <div role="status">{caveat && <Notice tone="warn">{caveat}</Notice>}</div>
     </FormDialog>
   );
+}
+
+/** Why a replay from this time may lack messages. */
+function removals({ config, state }: Stream, time: string | undefined): string | undefined {
+  if (time === undefined || !state) return undefined;
+  if (config.retention !== "limits")
+    return "The stream removes acknowledged messages, and those do not return.";
+  const oldest = state.messages > 0 ? state.first_ts : state.last_ts;
+  return state.last_seq > state.messages && Date.parse(oldest) > Date.parse(time)
+    ? `The stream has no message from before ${localTime(oldest)}, and removed ones do not return.`
+    : undefined;
 }
 
 function readPosition(text: string): Position | undefined {
