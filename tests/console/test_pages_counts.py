@@ -92,6 +92,7 @@ async def test_the_count_of_dead_letters_survives_a_restart_and_follows_a_redriv
     await page.goto(node.console + "#/consumers/S/C")
     await expect(status.last).to_have_text("1 dead letter")
     await expect(page.get_by_text("Caught up")).to_have_count(0)
+    assert [one["dead_letter_stream"] for one in (await node.api.get("consumers"))["items"]] == ["DEAD"] * 2
     await link(page, "1 dead letter").click()
     await act(page, await rows(page, "Dead letters").get_by_role("button").get_attribute("aria-label"))
     await (await take("C")).ack_sync(TIMEOUT)

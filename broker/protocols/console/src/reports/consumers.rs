@@ -56,7 +56,8 @@ pub(crate) struct Consumer {
     lag_seconds: Option<f64>,
     oldest_unacked: Option<Position>,
     losses: Option<Losses>,
-    dead_letters: Option<DeadLetters>,
+    #[serde(flatten)]
+    dead_letters: DeadLetters,
     /// `None` if that is not known.
     has_worker: Option<bool>,
 }
@@ -113,7 +114,7 @@ pub(crate) async fn list(
     let count_dead_letters = async {
         let (counter, mut counts) = (Counter::new(&console), Vec::new());
         for (stream, consumer) in &items {
-            counts.push(dead_letters::of(&counter, &scope, view, stream, consumer).await);
+            counts.push(dead_letters::of(&counter, &scope, view, stream, consumer).await.unwrap_or_default());
         }
         counts
     };
@@ -195,7 +196,7 @@ async fn document(
         lag,
         lag_seconds: if lag == Some(0) { Some(0.0) } else { age },
         losses: stream.extras.losses.get(&consumer.name).copied(),
-        dead_letters: None,
+        dead_letters: DeadLetters::default(),
         has_worker: None,
         oldest_unacked: unacked.min_by_key(|oldest| oldest.time),
     }

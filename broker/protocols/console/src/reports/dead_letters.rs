@@ -10,11 +10,13 @@ use serde::Serialize;
 use super::census::{Count, Counter};
 use super::{Reach, Scope, streams};
 
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 pub(super) struct DeadLetters {
-    #[serde(flatten)]
-    count: Count,
-    /// Where they are, if the viewer sees that stream.
+    /// `None` if the consumer has no stream for them.
+    #[serde(rename = "dead_letters")]
+    count: Option<Count>,
+    /// Where they are, if it has any and the viewer sees that stream.
+    #[serde(rename = "dead_letter_stream")]
     stream: Option<String>,
 }
 
@@ -39,7 +41,7 @@ pub(super) async fn of(
         // Other servers may have it.
         let count = Count { count: 0, is_exact: false };
         return (scope.reach() == Reach::Server && view.servers.len() > 1)
-            .then_some(DeadLetters { count, stream: None });
+            .then_some(DeadLetters { count: Some(count), stream: None });
     };
     let subject =
         subject.filter(|_| dead.config.as_ref().is_some_and(|config| config.subject_transform.is_none()));
@@ -56,6 +58,6 @@ pub(super) async fn of(
         let Count { count, is_exact } = counter.dead_letters(group, subject, &origins, &consumer.name).await;
         sum = Count { count: sum.count + count, is_exact: sum.is_exact && is_exact };
     }
-    let name = scope.shows_stream(&dead.account, &dead.name).then(|| dead.name.clone());
-    Some(DeadLetters { count: sum, stream: name })
+    let name = (sum.count > 0 && scope.shows_stream(&dead.account, &dead.name)).then(|| dead.name.clone());
+    Some(DeadLetters { count: Some(sum), stream: name })
 }

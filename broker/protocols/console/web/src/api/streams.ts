@@ -138,8 +138,10 @@ export interface Consumer {
   oldest_unacked: { seq: Int; time: string | null; partition?: number } | null;
   /** Since its leader's server started. Recent ones are listed as a problem. */
   losses?: { unread: Int; dead_letters: Int; is_recent: boolean } | null;
-  /** Those that are stored now, and where, if the user sees that stream. The bound is a lower one. */
-  dead_letters?: (Count & { stream: string | null }) | null;
+  /** Those that are stored now. The bound is a lower one. */
+  dead_letters?: Count | null;
+  /** Where they are, if it has any and the user sees that stream. */
+  dead_letter_stream?: string | null;
   /** Null if that is not known. */
   has_worker?: boolean | null;
 }

@@ -12,13 +12,13 @@ const POLL_MS = 10_000;
 
 /** An anonymous viewer gets the link too, because its page asks for a login. */
 export function deadLettersLink(session: Session, consumer: Consumer): string | undefined {
-  const { account, stream_name, name, dead_letters } = consumer;
+  const { account, stream_name, name, dead_letter_stream } = consumer;
   const mayRead =
     session.access === "anonymous" ||
     !readRefusal(session, account) ||
     session.granted_accounts.includes(account);
-  if (!dead_letters?.count || !dead_letters.stream || !mayRead) return undefined;
-  return href(["events", "dead", dead_letters.stream], {
+  if (!dead_letter_stream || !mayRead) return undefined;
+  return href(["events", "dead", dead_letter_stream], {
     account: session.access === "anonymous" ? account : accountParam(session, account),
     dead_stream: stream_name,
     dead_consumer: name,
