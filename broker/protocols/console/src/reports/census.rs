@@ -56,6 +56,8 @@ struct Census {
     /// The subjects whose newest message deletes a key. It is 0 unless the census is complete.
     deleted_keys: u64,
     is_complete: bool,
+    /// The bytes that were read.
+    bytes: u64,
 }
 
 /// Counts for one request.
@@ -103,7 +105,7 @@ impl<'a> Counter<'a> {
         let version = (group.created.clone(), state.last_seq, state.messages);
         if let Some(cached) = self.console.censuses.0.lock().get_mut(&key) {
             cached.used = began;
-            if began < cached.expires || (cached.version == version && cached.census.is_complete) {
+            if cached.serves(&version, began) {
                 return Arc::clone(&cached.census);
             }
         }
@@ -126,15 +128,15 @@ impl<'a> Counter<'a> {
     /// `None` unless it has reached the end.
     async fn read(&self, group: &Stream, filter: Option<&str>, census: &mut Census) -> Option<()> {
         let source = source_of(self.console, group)?;
-        let (mut from, mut bytes, mut deleted) = (0, 0, BTreeSet::new());
-        while bytes <= BYTES_MAX {
+        let (mut from, mut deleted) = (0, BTreeSet::new());
+        while census.bytes <= BYTES_MAX {
             let filters = filter.map(str::to_owned).into_iter().collect();
             let page = source
                 .fetch_patiently(FetchRequest { from, filters, ..FetchRequest::default() })
                 .await
                 .ok()?;
             for record in page.entries.iter().map(|entry| &entry.record) {
-                bytes += (record.subject.len() + record.header.len() + record.payload.len()) as u64;
+                census.bytes += (record.subject.len() + record.header.len() + record.payload.len()) as u64;
                 census.count_dead_letter(record);
                 if Operation::of(record) == Operation::Put {
                     deleted.remove(&record.subject);
@@ -151,6 +153,14 @@ impl<'a> Counter<'a> {
             tokio::task::yield_now().await;
         }
         None
+    }
+}
+
+impl Cached {
+    /// Another read of an unchanged stream gets further only if the last one failed or ran out of time.
+    fn serves(&self, version: &Version, now: Instant) -> bool {
+        let is_final = self.census.is_complete || self.census.bytes > BYTES_MAX;
+        now < self.expires || (self.version == *version && is_final)
     }
 }
 
@@ -172,4 +182,25 @@ pub(super) fn source_of(console: &Console, group: &Stream) -> Option<Source> {
         account: AccountName::parse(&group.account).ok()?,
         stream: group.name.clone(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stream_that_is_too_large_is_not_read_again_until_it_changes() {
+        let now = clock::monotonic();
+        let version = |last_seq: u64| (String::new(), Seq(last_seq), 1);
+        let cut_short = |bytes: u64| Cached {
+            census: Arc::new(Census { bytes, ..Census::default() }),
+            version: version(1),
+            expires: now,
+            used: now,
+        };
+
+        assert!(cut_short(BYTES_MAX + 1).serves(&version(1), now));
+        assert!(!cut_short(BYTES_MAX + 1).serves(&version(2), now));
+        assert!(!cut_short(BYTES_MAX).serves(&version(1), now));
+    }
 }
