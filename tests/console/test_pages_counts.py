@@ -160,3 +160,17 @@ async def test_a_consumer_that_is_created_again_lacks_the_old_worker(node, page,
 
     await worker.fetch(1, TIMEOUT)
     await expect(rows(page, "Workers")).to_contain_text(["packer"])
+
+
+@pytest.mark.parametrize("metadata", [{}, {"levee.partitions": "2"}], ids=["plain", "partitioned"])
+async def test_a_queue_with_an_exhausted_message_is_not_caught_up(node, page, nats, metadata):
+    await node.api.create_stream("S", "s.*", retention="workqueue", metadata=metadata)
+    for name in "ab":
+        await node.api.create_consumer("S", name, filter_subject=f"s.{name}", max_deliver=1)
+    await node.api.publish("s.a")
+    worker = await (await nats(node)).jetstream(timeout=TIMEOUT).pull_subscribe_bind("a", "S")
+    await (await worker.fetch(1, TIMEOUT))[0].nak()
+
+    for name, status in [("a", "1 exhausted"), ("b", "No worker")]:
+        await page.goto(f"{node.console}#/consumers/S/{name}")
+        await expect(page.locator(".page-header .badge")).to_have_text([status])

@@ -19,6 +19,9 @@ pub struct Extras {
     /// By consumer, for those that have any.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub losses: BTreeMap<String, Losses>,
+    /// By consumer, the messages that have exhausted their deliveries and stay in a work queue or an interest stream.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub exhausted: BTreeMap<String, u64>,
 }
 
 /// The messages that a consumer did not process, since the reporting server started.
@@ -45,6 +48,9 @@ impl Extras {
                 sum.unread += losses.unread;
                 sum.dead_letters += losses.dead_letters;
                 sum.is_recent |= losses.is_recent;
+            }
+            for (consumer, count) in &partition.exhausted {
+                *whole.exhausted.entry(consumer.clone()).or_default() += count;
             }
             let Some(tier) = &partition.tier else { continue };
             let sum = whole.tier.get_or_insert_default();

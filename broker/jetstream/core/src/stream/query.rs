@@ -39,14 +39,16 @@ impl StreamMachine {
     /// `max_deliver`.
     #[must_use]
     pub fn num_exhausted(&self) -> u64 {
-        if !self.acks_remove() {
-            return 0;
-        }
-        let exhausted = self.consumers().flat_map(|(_, ledger)| ledger.ack_state().exhausted.keys().copied());
-        let mut seqs: Vec<Seq> = exhausted.filter(|seq| self.stored().contains(*seq)).collect();
+        let mut seqs: Vec<Seq> = self.consumers().flat_map(|(_, ledger)| self.exhausted(ledger)).collect();
         seqs.sort_unstable();
         seqs.dedup();
         seqs.len() as u64
+    }
+
+    /// The messages of [`Self::num_exhausted`] that belong to one consumer.
+    pub fn exhausted(&self, ledger: &Ledger) -> impl Iterator<Item = Seq> {
+        let kept = self.acks_remove().then(|| ledger.ack_state().exhausted.keys().copied());
+        kept.into_iter().flatten().filter(move |seq| self.stored().contains(*seq))
     }
 
     /// Why the stream refuses writes, if it is a standby or fenced.

@@ -56,6 +56,8 @@ pub(crate) struct Consumer {
     lag_seconds: Option<f64>,
     oldest_unacked: Option<Position>,
     losses: Option<Losses>,
+    /// Messages that have reached `max_deliver`, and stay in a work queue or an interest stream.
+    exhausted: u64,
     #[serde(flatten)]
     dead_letters: DeadLetters,
     /// `None` if that is not known.
@@ -196,6 +198,7 @@ async fn document(
         lag,
         lag_seconds: if lag == Some(0) { Some(0.0) } else { age },
         losses: stream.extras.losses.get(&consumer.name).copied(),
+        exhausted: stream.extras.exhausted.get(&consumer.name).copied().unwrap_or(0),
         dead_letters: DeadLetters::default(),
         has_worker: None,
         oldest_unacked: unacked.min_by_key(|oldest| oldest.time),

@@ -36,7 +36,12 @@ pub(super) fn of_replicas(monitor: &Monitor) -> BTreeMap<Key, Extras> {
                 Losses { unread: loss.unread.count, dead_letters: loss.dead_letters.count, is_recent },
             )
         });
-        let extras = Extras { role, site, tier, spanning_consumers, losses: losses.collect() };
+        let exhausted = replica.read(|machine, _| {
+            let counts =
+                machine.consumers().map(|(name, ledger)| (name, machine.exhausted(ledger).count() as u64));
+            counts.filter(|(_, count)| *count > 0).map(|(name, count)| (name.to_string(), count)).collect()
+        });
+        let extras = Extras { role, site, tier, spanning_consumers, losses: losses.collect(), exhausted };
         let key = || (assignment.account.to_string(), assignment.config.name.clone());
         (extras != Extras::default()).then(|| (key(), extras))
     });

@@ -118,7 +118,7 @@ fn shown_cluster(stream: &Stream, view: &View) -> ClusterInfo {
 /// Adds the roles that follow from the configuration, which is known even if no replica has reported.
 fn shown_extras(stream: &Stream) -> Extras {
     // A user that may see the stream may perhaps not see its consumers.
-    let extras = Extras { losses: BTreeMap::new(), ..stream.extras.clone() };
+    let extras = Extras { losses: BTreeMap::new(), exhausted: BTreeMap::new(), ..stream.extras.clone() };
     let copy = stream.config.as_ref().filter(|config| extras.role != Role::Fenced && config.mirror.is_some());
     match copy.map(StreamConfig::standby_of) {
         Some(Some(site)) => Extras { role: Role::Standby, site: Some(site.to_owned()), ..extras },

@@ -138,6 +138,8 @@ export interface Consumer {
   oldest_unacked: { seq: Int; time: string | null; partition?: number } | null;
   /** Since its leader's server started. Recent ones are listed as a problem. */
   losses?: { unread: Int; dead_letters: Int; is_recent: boolean } | null;
+  /** Messages that have reached `max_deliver`, and stay in a work queue or an interest stream. */
+  exhausted?: number;
   /** Those that are stored now. The bound is a lower one. */
   dead_letters?: Count | null;
   /** Where they are, if it has any and the user sees that stream. */

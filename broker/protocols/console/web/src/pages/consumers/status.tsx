@@ -25,6 +25,14 @@ export function ConsumerStatus({ consumer }: { consumer: Consumer }) {
           {`${count(unread)} lost`}
         </Badge>
       )}{" "}
+      {!!consumer.exhausted && (
+        <Badge
+          tone="warn"
+          title="These messages have used up their deliveries, and stay in the stream. A reset to a time delivers them again."
+        >
+          {`${count(consumer.exhausted)} exhausted`}
+        </Badge>
+      )}{" "}
       <DeadLetterCount consumer={consumer} />
     </>
   );
@@ -76,7 +84,9 @@ function Progress({ consumer }: { consumer: Consumer }) {
   }
   if ((lag_seconds ?? 0) >= BEHIND_SECONDS) return <Badge tone="warn">Behind</Badge>;
   if (lag > 0) return <Badge>Pending</Badge>;
-  return losses?.unread || mayHaveDeadLetters(consumer) ? null : <Badge tone="good">Caught up</Badge>;
+  return losses?.unread || consumer.exhausted || mayHaveDeadLetters(consumer) ? null : (
+    <Badge tone="good">Caught up</Badge>
+  );
 }
 
 export function OldestUnacked({
