@@ -61,10 +61,14 @@ impl Drop for SmallDisk {
 pub fn fill(dir: &Path, left: u64) -> Result<PathBuf> {
     let path = dir.join("filler");
     let file = File::create(&path).context("filler")?;
-    let stat = rustix::fs::statvfs(dir).context("statvfs")?;
-    let free = stat.f_bavail * stat.f_frsize;
-    let length = free.saturating_sub(left);
-    rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, length).context("fill")?;
+    let allocate = || {
+        file.set_len(0)?;
+        let stat = rustix::fs::statvfs(dir)?;
+        let length = (stat.f_bavail * stat.f_frsize).saturating_sub(left);
+        anyhow::Ok(rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, length)?)
+    };
+    // A store that has just got its first messages allocates its log at any moment, which outdates the free space.
+    allocate().or_else(|_| allocate()).context("fill")?;
     Ok(path)
 }
 

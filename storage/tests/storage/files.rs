@@ -1,6 +1,7 @@
 //! Inspection of a store's files, also while it is open.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -14,6 +15,11 @@ pub(crate) fn with_extension(dir: &Path, extension: &str) -> Vec<PathBuf> {
 /// The total size of the files with this extension.
 pub(crate) fn bytes(dir: &Path, extension: &str) -> u64 {
     with_extension(dir, extension).iter().map(|file| fs::metadata(file).map_or(0, |file| file.len())).sum()
+}
+
+/// The disk space that the files take, as `du` counts it.
+pub(crate) fn allocated(dir: &Path) -> u64 {
+    all(dir).iter().map(|file| fs::metadata(file).map_or(0, |file| file.blocks() * 512)).sum()
 }
 
 /// The extensions of the files that contain the text, each once and in order.

@@ -6,6 +6,7 @@ mod corruption;
 mod crash;
 mod differences;
 mod disk_full;
+mod empty;
 mod encrypted;
 mod encryption;
 mod erasure;

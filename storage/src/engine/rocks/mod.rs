@@ -145,6 +145,9 @@ impl RocksEngine {
         engine.avoid_lost_segments().map_err(|error| refused(dir, error))?;
         engine.fit_segments()?;
         engine.save_state_file();
+        if let Err(error) = engine.release_unused_wal() {
+            tracing::debug!(%error, "failed to release the unused space of the write-ahead log");
+        }
         Ok(engine)
     }
 

@@ -122,6 +122,8 @@ pub(super) fn database_options(dir: &Path, options: &Options) -> RocksOptions {
     // kilobytes, which had to grow again.
     db.set_atomic_flush(true);
     db.set_db_write_buffer_size(options.write_buffer_bytes);
+    // The default of 4 MiB would be most of an empty store.
+    db.set_manifest_preallocation_size(MEBIBYTE);
     let probe = dir.join("disk-probe");
     let disk = open_direct(&probe);
     if disk.is_ok() {
