@@ -14,7 +14,8 @@ pub struct Options {
     /// larger value means fewer and larger flushes, and calls for a larger `prepared_log_bytes`.
     pub write_buffer_bytes: usize,
     /// The newest log entries of all groups, kept in memory for followers and for readers that restart.
-    /// Default 32 MiB. Up to half as much is kept in idle buffers for the next blocks.
+    /// Default 32 MiB; any more is only for entries that are not applied yet. Up to half as much is kept in idle buffers for the
+    /// next blocks.
     pub tail_bytes: usize,
     /// Cache of parsed message blocks for consumers: those read recently, and those stored on their stream's
     /// leader. Default 64 MiB.

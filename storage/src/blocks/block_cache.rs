@@ -1,8 +1,10 @@
 //! Cache of recently stored and recently read blocks, already parsed, and of their summaries. All streams of
 //! a node share it.
 //!
-//! Eviction uses the second-chance (CLOCK) policy: a block that was accessed since the last pass survives
-//! one more, so replaying a large stream does not evict the newest blocks, which many consumers read.
+//! Stored blocks and those that were read have separate queues. Either may fill the cache, but a read evicts stored blocks only
+//! while its queue is below its share. So a replay of a large stream leaves the newest blocks, which many consumers read, and which
+//! the page cache does not have. Each queue uses the second-chance (CLOCK) policy: a block that was accessed since the last pass
+//! survives one more.
 //!
 //! Hot path: one short lock per block, none per message.
 
@@ -20,6 +22,8 @@ use crate::engine::keys::Keyspace;
 const SHARDS: usize = 8;
 /// The memory overhead of a cache entry.
 const OVERHEAD_BYTES: usize = 128;
+/// The share of the blocks that were read is half of the cache, up to this size, which holds the read-ahead of dozens of replays.
+const READ_SHARE_BYTES_MAX: usize = 128 << 20;
 
 /// A value that is cached per block. Clones share the data.
 pub(crate) trait CacheValue: Clone {
@@ -47,18 +51,31 @@ pub(crate) struct BlockCache<T> {
 
 struct Shard<T> {
     blocks: HashMap<(Keyspace, u64), Cached<T>>,
-    order: VecDeque<(Keyspace, u64)>,
-    bytes: usize,
+    /// By [`Origin`].
+    queues: [Queue; 2],
 }
 
 impl<T> Default for Shard<T> {
     fn default() -> Self {
-        Self { blocks: HashMap::new(), order: VecDeque::new(), bytes: 0 }
+        Self { blocks: HashMap::new(), queues: Default::default() }
     }
+}
+
+#[derive(Clone, Copy, Eq, PartialEq)]
+enum Origin {
+    Stored,
+    Read,
+}
+
+#[derive(Default)]
+struct Queue {
+    order: VecDeque<(Keyspace, u64)>,
+    bytes: usize,
 }
 
 struct Cached<T> {
     block: T,
+    origin: Origin,
     referenced: bool,
 }
 
@@ -71,7 +88,7 @@ impl<T: CacheValue> BlockCache<T> {
     fn set_percent(&self, percent: usize) {
         let bytes_max = self.full_bytes * percent / 100;
         self.bytes_max.store(bytes_max, Ordering::Relaxed);
-        self.shards.iter().for_each(|shard| shard.lock().evict_to(bytes_max));
+        self.shards.iter().for_each(|shard| shard.lock().make_room(bytes_max, Origin::Stored, 0));
     }
 
     pub(crate) fn find(&self, space: Keyspace, index: u64) -> Option<T> {
@@ -91,6 +108,15 @@ impl<T: CacheValue> BlockCache<T> {
     }
 
     pub(crate) fn insert(&self, space: Keyspace, index: u64, block: &T) {
+        self.insert_from(Origin::Read, space, index, block);
+    }
+
+    /// Inserts a block that was just stored, which reads of older ones must not evict.
+    pub(crate) fn insert_stored(&self, space: Keyspace, index: u64, block: &T) {
+        self.insert_from(Origin::Stored, space, index, block);
+    }
+
+    fn insert_from(&self, origin: Origin, space: Keyspace, index: u64, block: &T) {
         let bytes = cost(block);
         if bytes > self.full_bytes {
             return;
@@ -99,29 +125,32 @@ impl<T: CacheValue> BlockCache<T> {
         if shard.blocks.contains_key(&(space, index)) {
             return;
         }
-        shard.blocks.insert((space, index), Cached { block: block.clone(), referenced: false });
-        shard.order.push_back((space, index));
-        shard.bytes += bytes;
-        // A shrunken shard still has room for one large block, which each of its messages would otherwise read again.
-        shard.evict_to(self.bytes_max.load(Ordering::Relaxed).max(bytes));
+        // A shrunken shard still takes one large block, which each of its messages would otherwise read again.
+        shard.make_room(self.bytes_max.load(Ordering::Relaxed), origin, bytes);
+        shard.blocks.insert((space, index), Cached { block: block.clone(), origin, referenced: false });
+        let queue = &mut shard.queues[origin as usize];
+        queue.order.push_back((space, index));
+        queue.bytes += bytes;
     }
 
     /// Removes a stale entry.
     pub(crate) fn remove(&self, space: Keyspace, index: u64) {
         let mut shard = self.shard(space, index).lock();
         if let Some(cached) = shard.blocks.remove(&(space, index)) {
-            shard.bytes -= cost(&cached.block);
-            shard.order.retain(|key| *key != (space, index));
+            let queue = &mut shard.queues[cached.origin as usize];
+            queue.bytes -= cost(&cached.block);
+            queue.order.retain(|key| *key != (space, index));
         }
     }
 
     /// Evicts all entries of a removed group.
     pub(crate) fn evict_group(&self, group: GroupId) {
         for shard in &self.shards {
-            let shard = &mut *shard.lock();
-            shard.blocks.retain(|(space, _), _| space.group != group);
-            shard.order.retain(|(space, _)| space.group != group);
-            shard.bytes = shard.blocks.values().map(|cached| cost(&cached.block)).sum();
+            let Shard { blocks, queues } = &mut *shard.lock();
+            for (_, cached) in blocks.extract_if(|(space, _), _| space.group == group) {
+                queues[cached.origin as usize].bytes -= cost(&cached.block);
+            }
+            queues.iter_mut().for_each(|queue| queue.order.retain(|(space, _)| space.group != group));
         }
     }
 
@@ -133,17 +162,25 @@ impl<T: CacheValue> BlockCache<T> {
 }
 
 impl<T: CacheValue> Shard<T> {
-    fn evict_to(&mut self, bytes_max: usize) {
-        while self.bytes > bytes_max
-            && let Some(key) = self.order.pop_front()
-        {
+    /// Evicts until a block of `bytes` fits, or the shard is empty.
+    fn make_room(&mut self, bytes_max: usize, origin: Origin, bytes: usize) {
+        let read_share = (bytes_max / 2).min(READ_SHARE_BYTES_MAX / SHARDS);
+        let newly_read = if origin == Origin::Read { bytes } else { 0 };
+        loop {
+            let [stored, read] = &mut self.queues;
+            if stored.bytes + read.bytes + bytes <= bytes_max {
+                return;
+            }
+            let is_over_share = read.bytes > 0 && read.bytes + newly_read > read_share;
+            let queue = if is_over_share || stored.bytes == 0 { read } else { stored };
+            let Some(key) = queue.order.pop_front() else { return };
             match self.blocks.get_mut(&key) {
                 Some(cached) if cached.referenced => {
                     cached.referenced = false;
-                    self.order.push_back(key);
+                    queue.order.push_back(key);
                 }
                 Some(cached) => {
-                    self.bytes -= cost(&cached.block);
+                    queue.bytes -= cost(&cached.block);
                     self.blocks.remove(&key);
                 }
                 None => {}

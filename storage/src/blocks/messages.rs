@@ -93,7 +93,7 @@ impl MessageStore {
     /// Caches a block that was just stored and will be read soon.
     pub fn cache_block(&self, log_index: u64, block: &Block) {
         let space = self.index.read().space;
-        self.storage.cache().insert(space, log_index, block);
+        self.storage.cache().insert_stored(space, log_index, block);
     }
 
     /// Marks the sequences in `first..=last` as removed. Idempotent.
@@ -251,7 +251,7 @@ impl MessageStore {
     }
 
     fn read_block(&self, space: Keyspace, row: &BlockRow) -> Result<Option<Block>, Error> {
-        let Some(bytes) = self.storage.engine().read(Table::Blocks, &space.numbered(row.log_index))? else {
+        let Some(bytes) = self.storage.engine().read_shared_block(&space.numbered(row.log_index))? else {
             return Ok(None);
         };
         let block = self.parse(row, bytes)?;

@@ -32,6 +32,8 @@ const READ_AHEAD_BYTES: u32 = 2 << 20;
 const READ_AHEAD_BLOCKS_MIN: usize = 16;
 /// A bulk cursor is cheaper than a seek until it has to step over this many log indexes.
 const STEPS_MAX: u64 = 64;
+/// A cursor saves little for a block of this size. It would copy the block, and read a larger one past the page cache.
+const KEYED_READ_BYTES_MIN: u32 = 32 << 10;
 
 /// Visitor that receives a message and returns whether to continue.
 type RecordVisitor<'a> = dyn FnMut(Seq, RecordRef<'_>) -> ControlFlow<()> + 'a;
@@ -302,8 +304,8 @@ impl BlockScanner for SummaryScanner<'_, '_> {
     }
 }
 
-/// Reads blocks in ascending order: single ones by key, from the second miss on through a cursor that reads
-/// ahead.
+/// Reads blocks in ascending order: single and large ones by key, and small ones from the second miss on through a cursor that
+/// reads ahead.
 struct BlockReader<'a> {
     store: &'a MessageStore,
     misses: u32,
@@ -316,6 +318,10 @@ impl<'a> BlockReader<'a> {
     }
 
     fn read(&mut self, space: Keyspace, row: &BlockRow) -> Result<Option<Block>, Error> {
+        if row.size >= KEYED_READ_BYTES_MIN {
+            // The cursor would read this block to step over it.
+            (self.misses, self.cursor) = (0, None);
+        }
         if let Some(block) = self.store.block_in_memory(space, row)? {
             return Ok(Some(block));
         }

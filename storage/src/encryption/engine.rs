@@ -32,18 +32,33 @@ pub(super) struct Encrypted<V> {
     pub(super) codec: Arc<RowCodec>,
 }
 
+impl<V> Encrypted<V> {
+    fn decrypted(
+        &self,
+        table: Table,
+        stored_key: &[u8],
+        stored: Option<Bytes>,
+    ) -> Result<Option<Bytes>, Error> {
+        let Some(stored) = stored else { return Ok(None) };
+        match self.codec.decrypt(table, stored_key, &stored) {
+            Some(row) => Ok(Some(row.value)),
+            None if table == Table::Blocks => Err(block_error(stored_key, "it fails authentication".into())),
+            None => Ok(Some(CORRUPT)),
+        }
+    }
+}
+
 impl<V: Deref<Target: View> + Send + Sync> View for Encrypted<V> {
     fn read(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Error> {
         if !is_encrypted(table) {
             return self.inner.read(table, key);
         }
         let key = self.codec.stored_key(table, key);
-        let Some(stored) = self.inner.read(table, &key)? else { return Ok(None) };
-        match self.codec.decrypt(table, &key, &stored) {
-            Some(row) => Ok(Some(row.value)),
-            None if table == Table::Blocks => Err(block_error(&key, "it fails authentication".into())),
-            None => Ok(Some(CORRUPT)),
-        }
+        self.decrypted(table, &key, self.inner.read(table, &key)?)
+    }
+
+    fn read_shared_block(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
+        self.decrypted(Table::Blocks, key, self.inner.read_shared_block(key)?)
     }
 
     fn open_value(&self, table: Table, key: &[u8]) -> Result<Option<Value>, Error> {

@@ -31,6 +31,11 @@ pub(crate) const SYNCS_MAX: usize = 3;
 pub(crate) trait View: Send + Sync {
     fn read(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Error>;
 
+    /// Reads a block that other readers are likely to want too, and leaves it in the page cache.
+    fn read_shared_block(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
+        self.read(Table::Blocks, key)
+    }
+
     /// Opens a value for partial reads.
     fn open_value(&self, table: Table, key: &[u8]) -> Result<Option<Value>, Error> {
         Ok(self.read(table, key)?.map(Value::Whole))

@@ -471,7 +471,14 @@ impl EntryLog {
                 _ => return Err(Error::MissingEntry { group, index }),
             };
             let entry = if row.kind == kind::BLOCK {
-                let read = blocks.next(&row, Bytes::copy_from_slice);
+                let cached = self.storage.cache().find(space, index).map(|block| block.as_bytes().clone());
+                let read = match cached.filter(|block| row.check_block(group, block).is_ok()) {
+                    Some(block) => {
+                        blocks.skip();
+                        Ok(block)
+                    }
+                    None => blocks.next(&row, Bytes::copy_from_slice),
+                };
                 let payload = match read.map_err(|error| error.in_block(group, index, None)) {
                     Err(error) if on_corrupt == OnCorruptBlock::LeaveEmpty && error.finding().is_some() => {
                         self.check_not_purged(self.purged(), index)?;

@@ -129,6 +129,11 @@ impl<'a> LoggedBlocks<'a> {
         Self { view, space, to, how, cursor: None }
     }
 
+    /// Passes the next block without reading it.
+    pub(crate) fn skip(&mut self) {
+        self.cursor = None;
+    }
+
     /// Verifies the block of the next entry that has one, and passes it to `take`.
     pub(crate) fn next<T>(&mut self, row: &EntryRow<'_>, take: impl FnOnce(&[u8]) -> T) -> Result<T, Error> {
         let Self { view, space, to, how, .. } = *self;

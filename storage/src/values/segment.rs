@@ -5,8 +5,8 @@
 //! head := "levee values" | version u8 | number u64 | crc32c u32
 //! ```
 //!
-//! Large values are read and written with direct I/O, because filling the page cache costs five times as much
-//! as the read. The block cache serves repeated reads. Small parts are read through the page cache.
+//! Values are written with direct I/O. The readers of messages read them through the page cache, where the next reader finds
+//! them. Scrubs, cleaning and snapshots read large values directly, because filling that cache costs five times as much as the read.
 //!
 //! Values carry their own checksums, which readers verify. A file is appended to until it is full, and is
 //! removed as a whole.
@@ -40,7 +40,7 @@ use crate::disk_waits;
 const MAGIC: &[u8; 12] = b"levee values";
 const VERSION: u8 = 1;
 const HEADER_BYTES: usize = 12 + 1 + 8 + 4;
-/// Values of at least this size are read with direct I/O.
+/// Values of at least this size are read with direct I/O, unless they are likely to be read again.
 pub(super) const DIRECT_BYTES_MIN: u32 = 64 << 10;
 /// How much of a value is read when a small part of it misses the page cache.
 const PREFETCH_BYTES: u64 = 64 << 10;
@@ -216,6 +216,11 @@ impl Segment {
                 read => return read,
             }
         }
+        self.read_buffered(place, on_miss)
+    }
+
+    /// Reads a value of any size through the page cache.
+    pub(crate) fn read_buffered(&self, place: ValuePointer, on_miss: &dyn Fn()) -> io::Result<Bytes> {
         self.memory.fill_with(place.len as usize, |value| self.read_cached(value, place.offset, on_miss))
     }
 
@@ -224,7 +229,9 @@ impl Segment {
         let cached = preadv2(&self.file, &mut [IoSliceMut::new(value)], offset, ReadWriteFlags::NOWAIT);
         let read = || {
             on_miss();
-            disk_waits::counted(|| self.file.read_exact_at(value, offset))
+            // The kernel would protect pages that are read twice from eviction.
+            let done = cached.unwrap_or(0);
+            disk_waits::counted(|| self.file.read_exact_at(&mut value[done..], offset + done as u64))
         };
         match cached {
             Ok(bytes) if bytes == wanted => Ok(()),

@@ -7,6 +7,8 @@ use std::sync::atomic::Ordering;
 use crate::log::group::Group;
 
 const EXCESS_BYTES_MAX: usize = 64 << 20;
+/// Applied entries stay only within this size. A follower has no use for them, and a leader has their blocks in the block cache.
+const APPLIED_BYTES_MAX: usize = 32 << 20;
 
 pub(super) struct Tails {
     bytes_max: usize,
@@ -36,8 +38,9 @@ impl Tails {
         let is_done = |(group, through, _): &(Arc<Group>, u64, usize)| {
             *through < group.unapplied_from.load(Ordering::Relaxed) || group.is_removed()
         };
-        while self.bytes > self.bytes_max
-            && (self.bytes - self.bytes_max > excess_max || self.appends.front().is_some_and(is_done))
+        while self.bytes > self.bytes_max.min(APPLIED_BYTES_MAX)
+            && (self.bytes.saturating_sub(self.bytes_max) > excess_max
+                || self.appends.front().is_some_and(is_done))
             && let Some((group, through, bytes)) = self.appends.pop_front()
         {
             self.bytes -= bytes;

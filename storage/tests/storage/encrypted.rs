@@ -13,6 +13,8 @@ mod log_failpoints;
 mod pressure;
 #[path = "repair.rs"]
 mod repair;
+#[path = "replays.rs"]
+mod replays;
 #[path = "shared_blocks.rs"]
 mod shared_blocks;
 #[path = "volatile.rs"]

@@ -117,6 +117,23 @@ fn erased_messages_leave_value_segments_table_files_and_recycled_logs() {
 }
 
 #[test]
+fn an_erased_message_that_was_replayed_leaves_the_page_cache() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut stream = Stream::open(&storage(dir.path()));
+    for text in ["before", SECRET, "after"] {
+        stream.publish(&[&text.repeat(20_000)], 1);
+    }
+    assert_eq!(stream.scan(0).len(), 3);
+
+    stream.messages.erased(Seq(2)).unwrap();
+    stream.clean();
+
+    // The search reads through the page cache.
+    wait_until_gone(dir.path());
+    assert!(stream.scan(0) == [(1, "before".repeat(20_000)), (3, "after".repeat(20_000))]);
+}
+
+#[test]
 fn an_erased_message_stays_in_the_log_until_its_entry_is_purged() {
     let dir = tempfile::tempdir().unwrap();
     let mut stream = Stream::open(&storage(dir.path()));

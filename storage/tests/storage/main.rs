@@ -20,6 +20,7 @@ mod overlapping_syncs;
 mod pressure;
 mod refused;
 mod repair;
+mod replays;
 mod salvage;
 mod set_aside;
 mod shared_blocks;

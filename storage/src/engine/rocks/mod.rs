@@ -66,7 +66,7 @@ use crate::gc::group_filter::GroupFilter;
 use crate::log::entry_row::has_valid_checksum;
 use crate::options::{Options, Payloads, RESERVE_BYTES_MIN};
 use crate::values::tallies::PointerChanges;
-use crate::values::{ValueLog, ValuePin, ValuePointer};
+use crate::values::{Segment, ValueLog, ValuePin, ValuePointer};
 
 const DATABASE_DIR: &str = "db";
 const VALUES_DIR: &str = "values";
@@ -337,6 +337,23 @@ impl RocksEngine {
         })
     }
 
+    fn read_whole(
+        &self,
+        table: Table,
+        key: &[u8],
+        read_value: fn(&Self, &[u8], &Segment, ValuePointer) -> io::Result<Bytes>,
+    ) -> Result<Option<Bytes>, Error> {
+        let _pin = (table == Table::Blocks).then(|| self.values.pins().pin());
+        match self.find_value(table, key)? {
+            Some(Value::InSegment(segment, place)) => {
+                map_read_error(key, place, read_value(self, key, &segment, place).map(Some))
+            }
+            Some(Value::Whole(value)) => Ok(Some(value)),
+            Some(Value::Encrypted(..)) => unreachable!("only the wrapper of this engine decrypts"),
+            None => Ok(None),
+        }
+    }
+
     fn open_block(&self, db: &Database, key: &[u8]) -> Result<Option<Value>, Error> {
         for _ in 0..MOVES_MAX {
             let Some(place) = Self::pointer(db, key)? else {
@@ -360,15 +377,11 @@ impl RocksEngine {
 
 impl View for RocksEngine {
     fn read(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Error> {
-        let _pin = (table == Table::Blocks).then(|| self.values.pins().pin());
-        match self.find_value(table, key)? {
-            Some(Value::InSegment(segment, place)) => {
-                map_read_error(key, place, self.read_value(key, &segment, place).map(Some))
-            }
-            Some(Value::Whole(value)) => Ok(Some(value)),
-            Some(Value::Encrypted(..)) => unreachable!("only the wrapper of this engine decrypts"),
-            None => Ok(None),
-        }
+        self.read_whole(table, key, Self::read_value)
+    }
+
+    fn read_shared_block(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
+        self.read_whole(Table::Blocks, key, Self::read_shared_value)
     }
 
     fn open_value(&self, table: Table, key: &[u8]) -> Result<Option<Value>, Error> {

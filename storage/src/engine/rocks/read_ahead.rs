@@ -66,6 +66,21 @@ impl RocksEngine {
         segment.read_with(place, &|| self.read_ahead(key))
     }
 
+    /// Like [`Self::read_value`], but always through the page cache.
+    pub(super) fn read_shared_value(
+        &self,
+        key: &[u8],
+        segment: &Segment,
+        place: ValuePointer,
+    ) -> io::Result<Bytes> {
+        segment.read_buffered(place, &|| {
+            // The scan itself reads ahead of a large block.
+            if !segment.is_read_directly(place) {
+                self.read_ahead(key);
+            }
+        })
+    }
+
     /// Handles a block that missed the page cache. Errors are left to the reads that follow.
     pub(super) fn read_ahead(&self, key: &[u8]) {
         let Some((&space, index)) =
