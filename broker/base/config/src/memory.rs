@@ -8,6 +8,7 @@ use crate::resources::memory_total;
 const MIB: usize = 1 << 20;
 /// nats-server's runtime reads this variable, so its deployments already state their memory in it.
 const VARIABLE: &str = "GOMEMLIMIT";
+const STATUS_FILE: &str = "/proc/self/status";
 
 /// A server's memory. Its parts leave more than half to indexes, connections and the entries that peers send.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -33,18 +34,30 @@ impl Memory {
     }
 
     /// The default size of the store's caches. Beyond the 184 MiB that a busy server needs, they grow more slowly, because
-    /// tables and memory streams need the page cache.
+    /// replays, tables and memory streams need the page cache.
     #[must_use]
     pub(crate) fn caches(self) -> usize {
         (self.0 / 6).min(184 * MIB).max(self.0 / 16).max(16 * MIB)
     }
 
-    /// The percentage of their size that the caches of messages keep beside this much state of streams. It falls evenly from
-    /// where that takes a quarter of the memory to [`Self::state_max`].
+    /// The percentage of their size that the caches of messages keep beside this much state of streams, and with this much
+    /// [spare](Self::spare_bytes) memory. It falls evenly from where the state takes a quarter of the memory to [`Self::state_max`],
+    /// and from where a quarter is spare to where none is.
     #[must_use]
-    pub fn cache_percent(self, state_bytes: usize) -> usize {
+    pub fn cache_percent(self, state_bytes: usize, spare_bytes: usize) -> usize {
         let step = self.state_max().saturating_sub(self.0 / 4) / 100;
-        (self.state_max().saturating_sub(state_bytes) / step.max(1)).clamp(10, 100)
+        let beside_state = self.state_max().saturating_sub(state_bytes) / step.max(1);
+        // In tenths, because the spare memory changes all the time.
+        let within_spare = (spare_bytes / (self.0 / 40).max(1)).saturating_mul(10);
+        beside_state.min(within_spare).clamp(10, 100)
+    }
+
+    /// What this process may still take, and other processes have left on the machine. That includes the page cache, which the
+    /// kernel reclaims by itself. It asks the kernel.
+    #[must_use]
+    pub fn spare_bytes(self) -> usize {
+        let own = (self.0 as u64).saturating_sub(kernel_bytes(STATUS_FILE, "RssAnon:").unwrap_or(0));
+        own.min(kernel_bytes("/proc/meminfo", "MemAvailable:").unwrap_or(own)) as usize
     }
 
     /// The state of streams from which the operator is warned.
@@ -88,8 +101,12 @@ impl Memory {
 /// The resident memory of this process.
 #[must_use]
 pub fn resident_bytes() -> Option<u64> {
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
+    kernel_bytes(STATUS_FILE, "VmRSS:")
+}
+
+fn kernel_bytes(file: &str, label: &str) -> Option<u64> {
+    let text = std::fs::read_to_string(file).ok()?;
+    let line = text.lines().find_map(|line| line.strip_prefix(label))?;
     line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1024)
 }
 
@@ -134,7 +151,8 @@ mod tests {
 
     #[test]
     fn caches_shrink_as_the_state_of_streams_grows() {
-        let percents = [0, 200, 350, 500, 900].map(|state| Memory(800 * MIB).cache_percent(state * MIB));
+        let percents =
+            [0, 200, 350, 500, 900].map(|state| Memory(800 * MIB).cache_percent(state * MIB, 800 * MIB));
 
         assert_eq!(percents, [100, 100, 50, 10, 10]);
     }
@@ -144,6 +162,15 @@ mod tests {
         let caches = [64, 512, 2048, 65_536].map(|mebibytes| Memory(mebibytes * MIB).caches() / MIB);
 
         assert_eq!(caches, [16, 85, 184, 4096]);
+    }
+
+    #[test]
+    fn caches_shrink_as_the_spare_memory_runs_out() {
+        let percents = [800, 200, 110, 0].map(|spare| Memory(800 * MIB).cache_percent(0, spare * MIB));
+
+        assert_eq!(percents, [100, 100, 50, 10]);
+        assert_eq!(Memory(1).spare_bytes(), 0);
+        assert!((1..memory_total()).contains(&(Memory(usize::MAX).spare_bytes() as u64)));
     }
 
     #[test]

@@ -75,7 +75,8 @@ pub async fn watch(host: Arc<StreamHost>) {
         tokio::time::sleep(SAMPLE_INTERVAL).await;
         let bytes = host.replicas().all().iter().map(|replica| of_replica(replica)).sum();
         host.memory.bytes.store(bytes, Ordering::Relaxed);
-        let percent = Memory::of_process().cache_percent(bytes);
+        let memory = Memory::of_process();
+        let percent = memory.cache_percent(bytes, memory.spare_bytes());
         if percent != cache_percent {
             let server = Arc::clone(&host.server);
             if tasks::offload(move || server.storage().set_cache_percent(percent)).await.is_ok() {
