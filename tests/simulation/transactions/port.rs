@@ -134,12 +134,12 @@ impl Pipeline {
         let fetched = self.on_leader(site, topic, move |log| async move {
             let (lineage, mut records) = (log.position()?.lineage, Vec::new());
             let page = if is_dirty {
-                log.read_uncommitted(from, PAGE_BYTES, |seq, record| {
+                log.read_uncommitted(from..=Seq(u64::MAX), PAGE_BYTES, |seq, record| {
                     records.push((seq, Bytes::copy_from_slice(record.payload)))
                 })
                 .await
             } else {
-                log.read(from, PAGE_BYTES, |seq, record| {
+                log.read(from..=Seq(u64::MAX), PAGE_BYTES, |seq, record| {
                     records.push((seq, Bytes::copy_from_slice(record.payload)))
                 })
                 .await
@@ -265,7 +265,7 @@ async fn drive(
 async fn load(log: &Log, coordinator: &mut Coordinator<oneshot::Sender<Response>>) -> Result<Seq, ApiError> {
     let mut next = Seq(1);
     loop {
-        let read = log.read(next, PAGE_BYTES, |_, record| {
+        let read = log.read(next..=Seq(u64::MAX), PAGE_BYTES, |_, record| {
             if !record.payload.is_empty() {
                 let subject = String::from_utf8_lossy(record.subject);
                 coordinator.load(&subject, record.payload).expect("a coordinator reads what it has stored");

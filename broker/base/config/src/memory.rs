@@ -91,6 +91,12 @@ impl Memory {
         self.0 / 8
     }
 
+    /// For the messages that a protocol has encoded for one reader, and keeps for the next ones.
+    #[must_use]
+    pub fn encoded_messages(self) -> usize {
+        (self.0 / 32).min(256 * MIB)
+    }
+
     /// For a protocol's buffer of deliveries that takes `most` on a large server.
     #[must_use]
     pub fn delivery_buffer(self, most: usize) -> usize {
@@ -158,19 +164,19 @@ mod tests {
     }
 
     #[test]
-    fn caches_grow_with_the_memory() {
-        let caches = [64, 512, 2048, 65_536].map(|mebibytes| Memory(mebibytes * MIB).caches() / MIB);
-
-        assert_eq!(caches, [16, 85, 184, 4096]);
-    }
-
-    #[test]
     fn caches_shrink_as_the_spare_memory_runs_out() {
         let percents = [800, 200, 110, 0].map(|spare| Memory(800 * MIB).cache_percent(0, spare * MIB));
 
         assert_eq!(percents, [100, 100, 50, 10]);
         assert_eq!(Memory(1).spare_bytes(), 0);
         assert!((1..memory_total()).contains(&(Memory(usize::MAX).spare_bytes() as u64)));
+    }
+
+    #[test]
+    fn caches_grow_with_the_memory() {
+        let caches = [64, 512, 2048, 65_536].map(|mebibytes| Memory(mebibytes * MIB).caches() / MIB);
+
+        assert_eq!(caches, [16, 85, 184, 4096]);
     }
 
     #[test]

@@ -15,6 +15,7 @@ use levee_runtime::net::tcp::ReadHalf;
 use levee_runtime::tasks;
 use serde_json::{Value, json};
 
+use crate::api::fetch;
 use crate::brokers::Addresses;
 use crate::server::Server;
 use crate::settings::Listener;
@@ -53,6 +54,7 @@ impl Protocol for Kafka {
             tasks
                 .spawn("orphaned Kafka transactions", groups::transactions::end_orphans(Arc::clone(&server)));
             tasks.spawn("Kafka topic ids", crate::topic_ids::pin(Arc::clone(&server)));
+            tasks.spawn("cached Kafka batches", fetch::cache::expire(Arc::clone(&server)));
             Handler { server, _tasks: tasks }
         })?;
         Some(Box::new(port.with_named_ports(&config, named_ports)?))

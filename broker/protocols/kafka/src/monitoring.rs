@@ -21,6 +21,8 @@ const CONNECTIONS: Family = ("levee_kafka_connections", "Open Kafka connections"
 const PRODUCED: Family =
     ("levee_kafka_produced_records_total", "Records that Kafka clients got acknowledged");
 const FETCHED: Family = ("levee_kafka_fetched_records_total", "Records sent to Kafka clients");
+const CACHED: Family =
+    ("levee_kafka_cached_records_total", "Records sent to Kafka clients that were not encoded again");
 const FAILED: Family = ("levee_kafka_failed_batches_total", "Produced batches that got an error");
 
 /// The metrics of one account on this server.
@@ -29,15 +31,23 @@ pub(crate) struct Metrics {
     pub(crate) connections: Gauge,
     pub(crate) produced: Counter,
     pub(crate) fetched: Counter,
+    pub(crate) cached: Counter,
     pub(crate) failed_batches: Counter,
 }
 
 impl Metrics {
     pub(crate) fn new(account: &AccountName) -> Self {
         let scope = MetricScope::of(&[("account", account.as_str())]);
-        let [produced, fetched, failed_batches] =
-            [PRODUCED, FETCHED, FAILED].map(|family| scope.counter(family, &[]));
-        Self { connections: scope.gauge(CONNECTIONS), produced, fetched, failed_batches, _scope: scope }
+        let [produced, fetched, cached, failed_batches] =
+            [PRODUCED, FETCHED, CACHED, FAILED].map(|family| scope.counter(family, &[]));
+        Self {
+            connections: scope.gauge(CONNECTIONS),
+            produced,
+            fetched,
+            cached,
+            failed_batches,
+            _scope: scope,
+        }
     }
 }
 

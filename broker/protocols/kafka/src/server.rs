@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use levee_config::memory::Memory;
 use levee_jetstream::JetStream;
 use levee_protocol::api::replicas;
 use levee_protocol::ids::AccountName;
@@ -11,6 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use crate::Settings;
+use crate::api::fetch::cache::BatchCache;
 use crate::broker_states::BrokerStates;
 use crate::brokers::{Addresses, Brokers};
 use crate::connection::UnreadBytes;
@@ -31,6 +33,7 @@ pub(crate) struct Server {
     pub(crate) brokers: Brokers,
     pub(crate) broker_states: BrokerStates,
     pub(crate) positions: KnownPositions,
+    pub(crate) batches: BatchCache,
     accounts: Mutex<BTreeMap<AccountName, Arc<Account>>>,
 }
 
@@ -60,6 +63,7 @@ impl Server {
             brokers,
             broker_states: BrokerStates::default(),
             positions: KnownPositions::default(),
+            batches: BatchCache::new(Memory::of_process().encoded_messages()),
             accounts: Mutex::default(),
         })
     }

@@ -70,6 +70,14 @@ impl User {
         self.client.permissions.as_ref().is_none_or(|permissions| !permissions.denies_delivery(subject, b""))
     }
 
+    /// Whether [`Self::may_receive`] holds for every subject.
+    pub(crate) fn may_receive_all(&self) -> bool {
+        self.client
+            .permissions
+            .as_ref()
+            .is_none_or(|permissions| permissions.grant().subscribe.deny.is_empty())
+    }
+
     /// Requires the permission for a request of the JetStream API.
     pub(crate) fn require(&self, endpoint: Endpoint, names: &[&str]) -> Result<(), Refusal> {
         let subject = self.client.permissions.as_ref().map(|_| endpoint.target(names).subject());

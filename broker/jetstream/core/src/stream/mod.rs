@@ -120,7 +120,7 @@ pub(crate) use subject_spans::{Sought, Stretch};
 pub use subject_spans::{SpanDraft, SpanPlan, SubjectSpan, SubjectSpans};
 pub use update::{check_consumer_limits, check_update};
 pub use view::{MessageView, ReadFailed};
-pub use visible::{Scanned, Visible, Withdrawn};
+pub use visible::{Scanned, Shown, Visible, Withdrawn};
 
 /// The minimum interval between ticks for `max_age`. In between, publishes expire messages themselves.
 const TICK_INTERVAL: Nanos = Nanos::from_millis(250);

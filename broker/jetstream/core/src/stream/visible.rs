@@ -46,6 +46,19 @@ pub struct Scanned<'a> {
     pub record: Option<RecordRef<'a>>,
 }
 
+/// All messages that a stream has kept in a range of sequences, when a view showed each of them.
+#[derive(Clone, Copy, Debug)]
+pub struct Shown {
+    /// The start of the range.
+    pub from: Seq,
+    /// Its inclusive end.
+    pub through: Seq,
+    /// The number of messages.
+    pub count: u64,
+    /// The earliest time at which one of them was stored.
+    pub oldest: Timestamp,
+}
+
 impl StreamMachine {
     /// What readers see at `now`.
     #[inline]
@@ -112,6 +125,17 @@ impl Visible<'_> {
             return Some(Withdrawn::Purged);
         }
         self.now.is_some_and(|now| self.machine.is_expired(seq, record, now)).then_some(Withdrawn::Expired)
+    }
+
+    /// True only if the view still shows exactly these messages. It reads none: a range never gains a message, so it has the same
+    /// ones as long as it has as many.
+    #[must_use]
+    pub fn still_shows(self, Shown { from, through, count, oldest }: Shown) -> bool {
+        let kept = std::iter::successors(self.next_candidate(from), |seq| self.next_candidate(seq.next()));
+        through <= self.last
+            && !self.machine.counts_purged()
+            && self.now.is_none_or(|now| !self.machine.may_have_expired(oldest, now))
+            && kept.take_while(|seq| *seq <= through).count() as u64 == count
     }
 
     /// The message with this sequence.

@@ -19,10 +19,10 @@ mod position;
 mod read;
 mod transactions;
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-pub use levee_broker_core::stream::LossCount;
+pub use levee_broker_core::stream::{LossCount, Shown};
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::GroupId;
 
@@ -54,6 +54,16 @@ pub struct Log {
     leader: Arc<Leader>,
 }
 
+/// Identifies one leadership of a log, without keeping its replica open.
+#[derive(Clone)]
+pub struct Leadership(Weak<Leader>);
+
+impl PartialEq for Leadership {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.ptr_eq(&other.0)
+    }
+}
+
 impl Log {
     /// `None` unless this server leads the stream, and its log has its configuration.
     #[must_use]
@@ -67,6 +77,12 @@ impl Log {
     #[must_use]
     pub fn stream(&self) -> Arc<StreamAssignment> {
         self.replica.assignment()
+    }
+
+    /// The leadership under which it was opened.
+    #[must_use]
+    pub fn leadership(&self) -> Leadership {
+        Leadership(Arc::downgrade(&self.leader))
     }
 
     /// Whether the leadership has not ended, as far as this server knows.

@@ -1,9 +1,9 @@
 //! Hot path: reads of a log. None holds the stream's lock while it waits for the disk or the object store.
 
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, RangeInclusive};
 
 use levee_broker_core::stream::topic::{SteppedStart, TimeSearch};
-use levee_broker_core::stream::{MessageView, ReadFailed, StreamMachine, Visible};
+use levee_broker_core::stream::{MessageView, ReadFailed, Shown, StreamMachine, Visible};
 use levee_protocol::api::ApiError;
 use levee_protocol::ids::Seq;
 use levee_protocol::record::RecordRef;
@@ -22,6 +22,8 @@ pub struct Page {
     pub last: Seq,
     /// Its last stable sequence.
     pub stable: Seq,
+    /// Whether it has passed a message that is expired or purged, but not removed yet.
+    pub has_hidden: bool,
 }
 
 impl Log {
@@ -37,48 +39,57 @@ impl Log {
         self.replica.read(|machine, _| machine.stepped_start(now))
     }
 
-    /// Visits the unexpired messages from a sequence on: at least one if there is any, and then as many as fit into
+    /// True only if a read of committed messages would now visit exactly these.
+    #[must_use]
+    pub fn still_shows(&self, shown: Shown) -> bool {
+        let now = self.replica.now(self.host.server.clock());
+        self.replica.read(|machine, _| machine.visible(now).still_shows(shown))
+    }
+
+    /// Visits the unexpired messages in a range of sequences: at least one if there is any, and then as many as fit into
     /// `bytes_max`. `visit` runs under the stream's lock. Fails only if it has visited none. Stops at the last stable sequence.
     pub async fn read(
         &self,
-        from: Seq,
+        seqs: RangeInclusive<Seq>,
         bytes_max: usize,
         visit: impl FnMut(Seq, RecordRef<'_>),
     ) -> Result<Page, ApiError> {
-        self.read_visible(StreamMachine::visible, from, bytes_max, visit).await
+        self.read_visible(StreamMachine::visible, seqs, bytes_max, visit).await
     }
 
     /// Like [`read`](Self::read), but also visits the records of open transactions and the messages behind them.
     pub async fn read_uncommitted(
         &self,
-        from: Seq,
+        seqs: RangeInclusive<Seq>,
         bytes_max: usize,
         visit: impl FnMut(Seq, RecordRef<'_>),
     ) -> Result<Page, ApiError> {
-        self.read_visible(|machine, now| machine.visible(now).with_uncommitted(), from, bytes_max, visit)
+        self.read_visible(|machine, now| machine.visible(now).with_uncommitted(), seqs, bytes_max, visit)
             .await
     }
 
     async fn read_visible(
         &self,
         visible: fn(&StreamMachine, Timestamp) -> Visible<'_>,
-        from: Seq,
+        seqs: RangeInclusive<Seq>,
         bytes_max: usize,
         mut visit: impl FnMut(Seq, RecordRef<'_>),
     ) -> Result<Page, ApiError> {
         let now = self.replica.now(self.host.server.clock());
-        let (mut next, mut bytes) = (from, 0);
+        let (from, until) = seqs.into_inner();
+        let (mut next, mut bytes, mut has_hidden) = (from, 0, false);
         let page = |machine: &StreamMachine, view: &dyn MessageView| {
             let last = machine.log_end();
             let visible = visible(machine, now);
-            let end = visible.last_seq().min(last);
+            let end = visible.last_seq().min(last).min(until);
             let scanned = visible.scan(next, end, view, |scanned| {
                 bytes += scanned.bytes;
                 if bytes > bytes_max && next > from {
                     return ControlFlow::Break(());
                 }
-                if let Some(record) = scanned.record {
-                    visit(scanned.seq, record);
+                match scanned.record {
+                    Some(record) => visit(scanned.seq, record),
+                    None => has_hidden = true,
                 }
                 next = scanned.seq.next();
                 ControlFlow::Continue(())
@@ -86,7 +97,7 @@ impl Log {
             // The next read meets the same error.
             scanned.or_else(|error| if next > from && !error.is_uncached() { Ok(()) } else { Err(error) })?;
             let through = visible.next_candidate(next).map_or(end, |unread| end.min(unread.previous()));
-            Ok(Page { through, last, stable: machine.stable_seq().min(last) })
+            Ok(Page { through, last, stable: machine.stable_seq().min(last), has_hidden })
         };
         with_tier(&self.replica, page).await
     }

@@ -83,7 +83,7 @@ pub(super) async fn find_or_create(user: &User) -> Result<GroupId, String> {
 pub(super) async fn load<T>(log: &Log, coordinator: &mut Coordinator<T>) -> Result<Seq, ApiError> {
     let (mut next, mut skipped) = (Seq(1), Vec::new());
     let last = loop {
-        let read = log.read(next, PAGE_BYTES, |seq, record| {
+        let read = log.read(next..=Seq(u64::MAX), PAGE_BYTES, |seq, record| {
             if !record.payload.is_empty()
                 && coordinator.load(&String::from_utf8_lossy(record.subject), record.payload).is_err()
             {

@@ -6,7 +6,9 @@
 //! | `session` | the partitions that a client fetches, and which of them are due to be read |
 //! | `watches` | the partitions that are known to have nothing new |
 //! | `cursor` | the read of one partition |
+//! | `cache` | the batches that other readers of a partition have encoded |
 
+pub(crate) mod cache;
 mod cursor;
 mod session;
 mod watches;
@@ -100,8 +102,8 @@ impl Fetcher {
         if session.is_new() && size(request.max_bytes) > RESPONSE_BYTES_MAX.min(unread.unused() / 2) {
             session.rotate();
         }
-        let rows = fill(&user, &request, &mut session, watches, &mut progress).await;
-        let partitions = finish(rows, header.version, &mut session, watches).await;
+        let rows = fill(&user, header.version, &request, &mut session, watches, &mut progress).await;
+        let partitions = finish(&user, rows, &mut session, watches).await;
         user.account.metrics.fetched.increment(progress.sent.msgs);
         let parts = fetch::encode(&header, Ok(session.id().unwrap_or(0)), partitions);
         *kept = session.id().is_some().then_some(session);
@@ -112,6 +114,7 @@ impl Fetcher {
 /// Reads until the response is large enough, a partition fails, or the client's time is up.
 async fn fill(
     user: &User,
+    version: i16,
     request: &FetchRequest,
     session: &mut Session,
     watches: &mut Watches,
@@ -125,7 +128,7 @@ async fn fill(
             if !matches!(rows.get(index), Some(Row { state: State::Reading(_), .. })) {
                 let state = match watches.idle(&key, asked) {
                     Some(bounds) => State::Idle(bounds),
-                    None => match Cursor::open(user, &key, asked, &mut lookup).await {
+                    None => match Cursor::open(user, version, &key, asked, &mut lookup).await {
                         Ok(cursor) => State::Reading(Box::new(cursor)),
                         Err(refusal) => State::Failed(refusal.code),
                     },
@@ -156,12 +159,12 @@ async fn fill(
 }
 
 /// Returns the partitions with news for the client, and leaves those due that are not idle.
-async fn finish(rows: Vec<Row>, version: i16, session: &mut Session, watches: &mut Watches) -> Vec<Fetched> {
+async fn finish(user: &User, rows: Vec<Row>, session: &mut Session, watches: &mut Watches) -> Vec<Fetched> {
     let (mut partitions, mut served) = (Vec::with_capacity(rows.len()), Vec::new());
     for Row { key, asked, state } in rows {
         let (outcome, records) = match state {
             State::Idle(bounds) => (Ok(bounds), Vec::new()),
-            State::Reading(cursor) => (Ok(cursor.bounds()), cursor.finish(version).await),
+            State::Reading(cursor) => (Ok(cursor.bounds()), cursor.finish(user).await),
             State::Failed(code) => (Err(code), Vec::new()),
         };
         let is_news = session.report(&key, outcome.ok()) || !records.is_empty();

@@ -29,6 +29,11 @@ impl StreamMachine {
         self.is_past_max_age(seq.0, record.timestamp, now) || self.is_past_ttl(seq.0, record, now)
     }
 
+    /// False if no message that was stored at `oldest` or later has expired.
+    pub(in crate::stream) fn may_have_expired(&self, oldest: Timestamp, now: Timestamp) -> bool {
+        self.max_age().is_some_and(|age| oldest.plus(age) <= now) || self.has_due_ttl(now)
+    }
+
     /// One step of the search for the newest unexpired message that matches and is older than `before`.
     /// Continues with the `before` of the next step.
     pub fn last_unexpired_before(
