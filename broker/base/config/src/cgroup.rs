@@ -14,23 +14,39 @@ pub(crate) fn process_limit() -> Option<u64> {
 
 /// The hard limit of a container that sees its own cgroup as the root.
 pub(crate) fn container_limit() -> Option<u64> {
-    limit_in(&read_file, &Path::new(ROOT).join("memory.max"))
+    root_limit(&read_file)
+}
+
+fn root_limit(read: Read<'_>) -> Option<u64> {
+    let root = Path::new(ROOT);
+    limit_in(read, &root.join("memory.max")).or_else(|| limit_of_v1(read, &root.join("memory")))
 }
 
 fn lowest_limit(read: Read<'_>) -> Option<u64> {
     let limit_of = |membership: &str| {
         let (controllers, group) = membership.split_once(':')?.1.split_once(":/")?;
-        let files: &[&str] = match controllers {
-            "" => &["memory.max", "memory.high"],
-            "memory" => &["memory.limit_in_bytes"],
+        let limit_of_group = match controllers {
+            "" => limit_of_v2,
+            _ if controllers.split(',').any(|name| name == "memory") => limit_of_v1,
             _ => return None,
         };
         let groups = Path::new(group).ancestors().map(|group| Path::new(ROOT).join(controllers).join(group));
-        groups
-            .filter_map(|group| files.iter().filter_map(|file| limit_in(read, &group.join(file))).min())
-            .min()
+        groups.filter_map(|group| limit_of_group(read, &group)).min()
     };
     read(Path::new("/proc/self/cgroup"))?.lines().filter_map(limit_of).min()
+}
+
+/// Version 2 has no file that shows the limits of the cgroups which a container cannot see.
+fn limit_of_v2(read: Read<'_>, group: &Path) -> Option<u64> {
+    ["memory.max", "memory.high"].into_iter().filter_map(|file| limit_in(read, &group.join(file))).min()
+}
+
+/// The statistics have the lowest limit of all cgroups above, also of those which a container cannot see.
+fn limit_of_v1(read: Read<'_>, group: &Path) -> Option<u64> {
+    let statistics = read(&group.join("memory.stat")).unwrap_or_default();
+    let inherited =
+        statistics.lines().find_map(|line| line.strip_prefix("hierarchical_memory_limit ")?.parse().ok());
+    inherited.into_iter().chain(limit_in(read, &group.join("memory.limit_in_bytes"))).min()
 }
 
 /// An unlimited cgroup has `max` in the file.
@@ -62,5 +78,22 @@ mod tests {
         assert_eq!(limit("0::/a.slice/b.service\n", "a.slice/memory.high"), Some(4096));
         assert_eq!(limit("5:cpu:/\n4:memory:/docker/c\n0::/\n", "memory/memory.limit_in_bytes"), Some(4096));
         assert_eq!(limit("0::/a.slice/b.service\n", "a.slice/c.service/memory.max"), None);
+    }
+
+    #[test]
+    fn a_limit_above_the_cgroups_that_a_container_sees_is_found() {
+        let read = |path: &Path| {
+            let text = match path.to_str()? {
+                "/proc/self/cgroup" => "4:memory:/kubepods/pod/c\n",
+                "/sys/fs/cgroup/memory/memory.limit_in_bytes" => "9223372036854771712\n",
+                "/sys/fs/cgroup/memory/memory.stat" => {
+                    "rss 1\nhierarchical_memory_limit 4096\nhierarchical_memsw_limit 8192\n"
+                }
+                _ => return None,
+            };
+            Some(text.to_owned())
+        };
+
+        assert_eq!((lowest_limit(&read), root_limit(&read)), (Some(4096), Some(4096)));
     }
 }
