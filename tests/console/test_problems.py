@@ -387,7 +387,7 @@ async def test_a_possible_loss_is_shown_for_a_day(scraped, tmp_path, page):
     boot.unlink()
     await run(node)
 
-    await watcher.sees(messages_possibly_lost="the last certain sequence is")
+    await watcher.sees(messages_possibly_lost="those with the sequences 101 to 10100, acknowledged between")
     await page.goto(node.console + "#/streams")
     await expect(page.get_by_text("Background sync")).to_be_visible()
     node.kill(signal.SIGTERM)

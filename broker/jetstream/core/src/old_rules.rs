@@ -241,6 +241,8 @@ rules! {
     V8 records_gap_ends;
     /// A recovery left no gap.
     V8 recovers_with_gaps;
+    /// A possible loss replaced the record of the one before.
+    V8 keeps_earlier_losses;
 }
 
 /// Migrates a stream whose level is about to rise to `to`.

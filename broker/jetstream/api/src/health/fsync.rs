@@ -1,33 +1,37 @@
 //! Streams that acknowledge publishes before the sync: what they may have lost, and where the operator has forbidden that.
 
 use levee_broker_core::meta::MetaMachine;
+use levee_broker_core::stream::PossibleLoss;
 use levee_config::levee::FsyncPolicy;
 use levee_protocol::api::fsync::{self, ALWAYS, BACKGROUND, KEY};
 use levee_protocol::command::meta::StreamAssignment;
-use levee_protocol::time::Nanos;
 use levee_replica::stream::LeaderHandle;
 use levee_reports::problemz::{Affected, Problem, kinds};
 
 use crate::JetStream;
 
-/// Nothing can repair a loss, so its problem ends once an operator has had the time to see it.
-const LOSS_SHOWN_FOR: Nanos = Nanos::from_secs(24 * 3600);
-
-/// The stream's latest possible loss. It is replicated state, so it outlasts restarts and leader changes.
+/// The stream's possible losses of the last day. They are replicated state, so they outlast restarts and leader changes.
 pub(super) fn possible_loss(jetstream: &JetStream, led: &LeaderHandle, stream: &Affected) -> Option<Problem> {
     let now = jetstream.server.clock().now();
-    let loss = led.replica.read(|machine, _| machine.possible_loss());
-    let loss = loss.filter(|loss| now.since(loss.at) < LOSS_SHOWN_FOR)?;
-    let certain = match loss.last_certain.0 {
-        0 => "no message is certain".to_owned(),
-        seq => format!("the last certain sequence is {seq}, stored at {}", loss.last_certain_at),
+    let losses = led.replica.read(|machine, _| machine.recent_losses(now));
+    let described: Vec<String> = losses.iter().map(describe).collect();
+    (!described.is_empty()).then(|| {
+        let cause = format!(
+            "acknowledged messages may have been lost before they were synced: {}",
+            described.join("; and ")
+        );
+        kinds::MESSAGES_POSSIBLY_LOST.of(stream.clone(), cause)
+    })
+}
+
+/// It speaks of acks, because a message that was in flight was sent before the time of the last certain one.
+fn describe(loss: &PossibleLoss) -> String {
+    let PossibleLoss { at, last_certain, last_certain_at, skipped_to } = loss;
+    let time = match last_certain.0 {
+        0 => format!("before {at}"),
+        _ => format!("between {last_certain_at} and {at}"),
     };
-    let cause = format!(
-        "acknowledged messages may have been lost before they were synced: {certain}; the stream came back at {}, and continues \
-         after sequence {}",
-        loss.at, loss.skipped_to.0
-    );
-    Some(kinds::MESSAGES_POSSIBLY_LOST.of(stream.clone(), cause))
+    format!("those with the sequences {} to {skipped_to}, acknowledged {time}", last_certain.next())
 }
 
 /// The streams that had the option before a server started with the prohibition.

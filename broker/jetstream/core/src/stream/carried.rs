@@ -64,6 +64,7 @@ impl StreamMachine {
             restoring: _,
             restored_to: _,
             possible_loss: _,
+            earlier_losses: _,
             // Not replicated.
             losses: _,
             left_some_due: _,

@@ -181,6 +181,8 @@ pub struct StreamMachine {
     consumers: Consumers,
     losses: losses::Losses,
     possible_loss: Option<possible_loss::StoredLoss>,
+    /// The recent ones before it, oldest first.
+    earlier_losses: Vec<possible_loss::StoredLoss>,
     recent_removals: removal_log::RecentRemovals,
     erasures: erasures::Erasures,
     /// The stream is being restored from an archive.

@@ -241,6 +241,9 @@ struct StateValue {
     /// Feature level 8.
     #[prost(uint64, optional, tag = "70")]
     sweeping_erasure: Option<u64>,
+    /// Feature level 8.
+    #[prost(message, repeated, tag = "75")]
+    earlier_losses: Vec<StoredLoss>,
 }
 
 impl StreamMachine {
@@ -326,6 +329,7 @@ impl StreamMachine {
         self.restoring = state.restoring;
         self.restored_to = state.restored_to;
         self.possible_loss = state.possible_loss;
+        self.earlier_losses = state.earlier_losses;
         self.erasures.sweeping = state.sweeping_erasure;
         self.replacements.kept = state.replacements_kept;
         self.unconfirmed_copies =
@@ -416,6 +420,7 @@ impl StreamMachine {
             restoring: self.restoring,
             restored_to: self.restored_to,
             possible_loss: self.possible_loss,
+            earlier_losses: self.earlier_losses.clone(),
             replacements_kept: self.replacements.kept,
             surplus_from: self.messages.triggers.surplus_from,
             surplus_count: self.messages.triggers.surplus.count,
@@ -571,6 +576,7 @@ impl Default for StreamMachine {
             restoring: false,
             restored_to: 0,
             possible_loss: None,
+            earlier_losses: Vec::new(),
             dirty: false,
             dirty_level: false,
         }
