@@ -399,26 +399,39 @@ async fn local_leader_infos(host: &StreamHost, request: &StreamInfosRequest) -> 
         let is_last = clock::monotonic() >= deadline;
         let found: Vec<(GroupId, StreamInfo)> = wanted
             .iter()
-            .filter_map(|(group, revision)| {
-                let LeaderHandle { replica, .. } = host.local_leader(*group)?;
-                let assignment = replica.assignment();
-                let adopted = assignment.revision >= *revision
-                    && replica.read(|machine, _| {
-                        // A client that lowered a limit sees the resulting state, unless the removal takes
-                        // long.
-                        let waits = machine.sweeps_before(&assignment.config);
-                        (waits || machine.config() == Some(&assignment.config))
-                            && (*revision == 0 || role::is_adopted(machine, &assignment))
-                            && (is_last || *revision == 0 || !(waits || machine.is_shrinking()))
-                    });
-                adopted.then(|| (*group, request.detail.of(&host.server, &replica)))
+            .filter_map(|&(group, revision)| {
+                let replica = ready_leader(host, group, revision, is_last)?;
+                Some((group, request.detail.of(&host.server, &replica)))
             })
             .collect();
         if found.len() == wanted.len() || is_last {
             return found;
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        let all_ready = async {
+            for &(group, revision) in wanted {
+                // Nothing announces a replica that opens, so the next poll finds it.
+                let Some(replica) = host.replica(group) else { return std::future::pending().await };
+                replica.wait_until(|| ready_leader(host, group, revision, false).is_some()).await;
+            }
+        };
+        // Either way, it is time to look again.
+        let _ = tokio::time::timeout(POLL_INTERVAL, all_ready).await;
     }
+}
+
+/// The replica, if this node leads it and it has adopted a revision. Until `is_overdue`, it must also have shrunk to its limits, so
+/// that a client that lowered one sees the resulting state.
+fn ready_leader(host: &StreamHost, group: GroupId, revision: u64, is_overdue: bool) -> Option<Arc<Replica>> {
+    let LeaderHandle { replica, .. } = host.local_leader(group)?;
+    let assignment = replica.assignment();
+    let is_ready = assignment.revision >= revision
+        && replica.read(|machine, _| {
+            let waits = machine.sweeps_before(&assignment.config);
+            (waits || machine.config() == Some(&assignment.config))
+                && (revision == 0 || role::is_adopted(machine, &assignment))
+                && (is_overdue || revision == 0 || !(waits || machine.is_shrinking()))
+        });
+    is_ready.then_some(replica)
 }
 
 /// Has earlier acks applied and expired messages removed in the streams that this node leads, so that they are not counted.
