@@ -82,6 +82,8 @@ const UNANSWERED_BYTES_MAX: usize = 16 * 1024 * 1024;
 const PENDING_ACK_BYTES: usize = 256;
 /// How long a stream waits for full republish destinations. It then continues, up to the in-flight limit.
 const REPUBLISH_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// A publisher that sends nothing for this long has ended its burst. The timer rounds it up to its next millisecond.
+const BURST_PAUSE: Duration = Duration::from_micros(250);
 /// Interval at which an idle stream's response buffers are freed.
 const RESPONSE_BUFFER_IDLE: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 10 });
 
@@ -288,6 +290,7 @@ impl Ingest {
                 kept = tokio::time::sleep(RESPONSE_BUFFER_IDLE).boxed().fuse();
             }
             let expiry = composer.next_expiry();
+            let burst_end = self.queue.lock().is_in_burst().then(|| monotonic() + BURST_PAUSE);
             let is_waiting = !room.is_terminated();
             if self.is_waiting.swap(is_waiting, Ordering::SeqCst) != is_waiting {
                 self.room.notify_waiters();
@@ -300,6 +303,7 @@ impl Ingest {
                     composer.expire(&replica.assignment().account, &self.stream.name);
                 }
                 () = tokio::time::sleep_until(unconfirmed_until.unwrap_or_else(monotonic)), if unconfirmed_until.is_some() => {}
+                () = tokio::time::sleep_until(burst_end.unwrap_or_else(monotonic)), if burst_end.is_some() => self.queue.lock().end_burst(),
                 answers = composer.deferred_acks.next() => self.send(answers),
                 checked = &mut check => self.finish_check(checked, &mut refused_batches),
                 () = &mut room => {}

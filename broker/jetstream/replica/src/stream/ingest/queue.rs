@@ -18,6 +18,8 @@ use crate::stream::ingest::in_flight::BLOCK_BYTES_MAX;
 const IN_FLIGHT_MAX: usize = 12;
 /// Beyond this many in flight, a small block waits for more messages: each proposal has a fixed cost.
 const SMALL_IN_FLIGHT_MAX: usize = 2;
+/// The same for the end of one publisher's burst. A slow disk runs this many syncs at once.
+const BURST_IN_FLIGHT_MAX: usize = 3;
 /// A block of this size is no longer small.
 const SMALL_MESSAGES: usize = 256;
 const SMALL_BYTES: usize = 128 * 1024;
@@ -48,6 +50,8 @@ pub(crate) struct Queue {
     /// The connection of the last local publisher, and whether it also sent the chunk before.
     last_publisher: Option<u64>,
     is_same_publisher: bool,
+    /// The waiting batches end a burst of that publisher.
+    has_burst_ended: bool,
     /// The stream has rules, so a batch leaves the queue only with their verdicts.
     pub(super) needs_check: bool,
     /// The leader is gone.
@@ -191,6 +195,7 @@ impl Queue {
         if taken.is_empty() {
             return None;
         }
+        self.has_burst_ended = false;
         self.in_flight.push_back(messages);
         Some(taken)
     }
@@ -295,10 +300,10 @@ impl Queue {
 
     /// Whether a proposal may start. A small block waits until it has as many messages as are in flight:
     /// otherwise, with many synchronous publishers, the first to publish again would get an fsync to itself
-    /// while all others wait.
+    /// while all others wait. It does not wait once its [burst has ended](Self::end_burst).
     pub(crate) fn may_propose(&self) -> bool {
         let in_flight = self.in_flight.len();
-        let is_small = self.messages < SMALL_MESSAGES && self.bytes < SMALL_BYTES;
+        let is_small = self.messages < SMALL_MESSAGES && self.bytes < SMALL_BYTES && !self.has_burst_ended;
         let has_room = if is_small {
             let under_way = self.in_flight.iter().sum();
             in_flight < SMALL_IN_FLIGHT_MAX && self.messages >= under_way
@@ -306,6 +311,19 @@ impl Queue {
             in_flight < IN_FLIGHT_MAX
         };
         self.is_next_ready() && !self.proposing && has_room
+    }
+
+    /// Whether a small block waits for more from the publisher that also sent the chunk before.
+    pub(crate) fn is_in_burst(&self) -> bool {
+        self.is_same_publisher
+            && !self.has_burst_ended
+            && self.is_next_ready()
+            && (1..BURST_IN_FLIGHT_MAX).contains(&self.in_flight.len())
+    }
+
+    /// Records that the publisher has paused. It probably waits for all its acks, so its last messages would wait in vain.
+    pub(crate) fn end_burst(&mut self) {
+        self.has_burst_ended |= self.is_in_burst();
     }
 }
 
@@ -337,6 +355,26 @@ mod tests {
         assert!(!publish(None, 100, true) && !publish(None, 100, true));
         assert!(!publish(Some(2), 100, false));
         assert!(!publish(Some(2), 100, true), "the previous chunk is in flight");
+    }
+
+    #[test]
+    fn the_end_of_a_burst_does_not_wait_for_the_blocks_in_flight() {
+        let is_proposed_after_a_pause = |clients: &[u64]| {
+            let mut queue = Queue::default();
+            for client in clients {
+                queue.take(usize::MAX);
+                let (account, batch) = arrived();
+                queue.push(&account, batch, Arrival::Client, SENDER);
+                queue.note_publisher(Some(*client));
+            }
+            assert!(!queue.may_propose());
+            queue.end_burst();
+            queue.may_propose()
+        };
+
+        assert!(is_proposed_after_a_pause(&[1, 1, 1]));
+        assert!(!is_proposed_after_a_pause(&[1, 2, 3]), "others may publish at any moment");
+        assert!(!is_proposed_after_a_pause(&[1, 1, 1, 1]), "it would wait for the disk anyway");
     }
 
     fn arrived() -> (AccountName, Inbound) {
