@@ -28,6 +28,7 @@ mod pb {
 }
 
 pub use config::Config;
+pub use early::SyncWaiver;
 pub use election::leadership::Leadership;
 pub use error::{Error, ProposeError};
 pub use group::confirmation::Confirmation;

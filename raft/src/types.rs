@@ -66,12 +66,14 @@ pub(crate) struct Proposed {
     pub(crate) payload: Bytes,
     /// The number of its messages, if it is to be an [early](crate::early) entry. Not stored.
     pub(crate) early_messages: Option<u32>,
+    /// See [`SyncWaiver::is_disposable`](crate::SyncWaiver::is_disposable). Neither stored nor sent.
+    pub(crate) is_disposable: bool,
 }
 
 impl Proposed {
     /// An entry that commits only when it is synced.
     pub(crate) const fn synced(kind: u8, payload: Bytes) -> Self {
-        Self { kind, payload, early_messages: None }
+        Self { kind, payload, early_messages: None, is_disposable: false }
     }
 }
 

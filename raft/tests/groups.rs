@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 mod bad_links;
+mod disposable;
 mod fast_path;
 mod forwarded_reads;
 mod impaired;

@@ -40,7 +40,7 @@ pub use failpoints::Failpoint;
 pub use file_scrub::{FileProgress, FileScrub};
 pub use format::streams_of_nats_server;
 pub use gc::cleaning::CleanReport;
-pub use log::early::{UNSYNCED_MESSAGES_MAX, UNSYNCED_SPAN_MAX};
+pub use log::early::{AppendMode, UNSYNCED_MESSAGES_MAX, UNSYNCED_SPAN_MAX};
 pub use log::entry_log::EntryLog;
 pub use log::entry_row::kind;
 pub use log::group::{LogEntry, LogId, Sync};

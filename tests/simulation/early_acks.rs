@@ -1,7 +1,8 @@
 //! Streams that acknowledge publishes before their sync, under power cuts that are aimed at them and under the usual faults.
 //!
 //! Such a stream may lose messages, so it has no [oracle](crate::oracle). The [checks] compare its PubAcks with what it holds at
-//! the end, and with what each power cut has really taken from each disk.
+//! the end, and with what each power cut has really taken from each disk. Readers use disposable consumers meanwhile, also on
+//! streams without the option, which must lose nothing for that.
 
 pub(crate) mod checks;
 
@@ -9,7 +10,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use levee_protocol::api::site::standby_config;
-use levee_protocol::api::{StreamConfig, StreamSource, call, fsync};
+use levee_protocol::api::{
+    AckPolicy, ConsumerConfig, ConsumerCreateRequest, DeliverPolicy, StreamConfig, StreamSource, call, fsync,
+};
 use levee_protocol::ids::Seq;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -24,7 +27,8 @@ use crate::rng::Rng;
 use crate::world::{Loss, World, eventually, in_time};
 
 /// The streams, with their numbers of replicas.
-const STREAMS: [(&str, usize); 3] = [("EARLY_1", 1), ("EARLY_2", 2), ("EARLY_3", 3)];
+const STREAMS: [(&str, usize); 5] =
+    [("EARLY_1", 1), ("EARLY_2", 2), ("EARLY_3", 3), ("SYNCED_1", 1), ("SYNCED_3", 3)];
 /// The stream at which the power cuts are aimed. It has the mirror and the standby.
 const TARGET: &str = "EARLY_3";
 const MIRROR: &str = "EARLY_MIRROR";
@@ -36,7 +40,8 @@ pub(crate) async fn run(world: Arc<World>) -> Result<(), String> {
     let world = &world;
     let client = Client::new(world);
     for (name, replicas) in STREAMS {
-        client.require(&call::stream_create(&config(name, replicas, fsync::BACKGROUND))).await?;
+        let option = if is_synced(name) { fsync::ALWAYS } else { fsync::BACKGROUND };
+        client.require(&call::stream_create(&config(name, replicas, option))).await?;
     }
     let mirror = Some(StreamSource { name: TARGET.to_owned(), ..StreamSource::default() });
     let mirror = StreamConfig { name: MIRROR.to_owned(), mirror, num_replicas: 3, ..StreamConfig::default() };
@@ -47,8 +52,10 @@ pub(crate) async fn run(world: Arc<World>) -> Result<(), String> {
     }
     let (mut working, mut watching) = (JoinSet::new(), JoinSet::new());
     watching.spawn(checks::collect_reports(Arc::clone(world)));
+    let mut reading = JoinSet::new();
     for (stream, _) in STREAMS {
         working.spawn(publish(Arc::clone(world), stream));
+        reading.spawn(read(Arc::clone(world), stream));
     }
 
     let mut rng = Rng::new(world.seed, "power cuts");
@@ -67,7 +74,7 @@ pub(crate) async fn run(world: Arc<World>) -> Result<(), String> {
     eventually(|| checks::have_converged(world)).await?;
     checks::check(world)?;
 
-    // Neither an idle stream nor one that was stopped in order is at risk.
+    // Neither a stream that is only read nor one that was stopped in order is at risk.
     let reports = checks::reports(world)?;
     sleep(IDLE).await;
     restart_all(world, async |host| world.crash(host, Loss::AllBut(0))).await;
@@ -85,7 +92,14 @@ pub(crate) async fn run(world: Arc<World>) -> Result<(), String> {
     if checks::reports(world)? != reports {
         return Err("a loss is reported although no server has lost unsynced writes".to_owned());
     }
+    if let Some(ended) = reading.try_join_next() {
+        return Err(ended.map_err(|error| error.to_string())?);
+    }
     checks::check(world)
+}
+
+fn is_synced(stream: &str) -> bool {
+    stream.starts_with("SYNCED")
 }
 
 fn config(name: &str, num_replicas: usize, option: &str) -> StreamConfig {
@@ -116,6 +130,44 @@ async fn publish(world: Arc<World>, stream: &'static str) {
     }
 }
 
+/// Reads a stream's last message through one disposable consumer after another. Returns only with a complaint.
+async fn read(world: Arc<World>, stream: &'static str) -> String {
+    let (client, mut rng) = (Client::new(&world), Rng::new(world.seed, &format!("reader of {stream}")));
+    loop {
+        let (name, inbox) = (format!("reader{}", world.next_id()), client.inbox());
+        let _deliveries = client.subscribe(&inbox);
+        let config = ConsumerConfig {
+            name: name.clone(),
+            deliver_subject: inbox,
+            deliver_policy: DeliverPolicy::Last,
+            ack_policy: AckPolicy::None,
+            mem_storage: true,
+            ..ConsumerConfig::default()
+        };
+        let request = ConsumerCreateRequest {
+            stream_name: stream.to_owned(),
+            config,
+            ..ConsumerCreateRequest::default()
+        };
+        let acked = world.early_acks.last_synced(stream);
+        if let Ok(info) = client.call(&call::consumer_create(&request)).await {
+            // A create that a new leader has repeated shows no position.
+            let before_last = info.delivered.stream_seq.0;
+            if before_last > 0 && before_last + 1 < acked.0 {
+                return format!(
+                    "a consumer of {stream} starts after {before_last}, although {acked} was acknowledged"
+                );
+            }
+            world.trace.count("disposable consumers");
+            // Its progress gets an entry if it lives long enough.
+            sleep(rng.millis(0, 150)).await;
+            // Its inactivity ends it otherwise.
+            let _ = client.call(&call::consumer_delete(stream, &name)).await;
+        }
+        sleep(rng.millis(1, 600)).await;
+    }
+}
+
 /// The second message of each stream is acknowledged before its sync.
 async fn publish_to_each(client: &Client) -> Result<(), String> {
     for (stream, _) in STREAMS.into_iter().flat_map(|stream| [stream; 2]) {
@@ -137,7 +189,9 @@ async fn publish_once(client: &Client, stream: &'static str, needs_sync: bool) -
     };
     let ack: serde_json::Value = serde_json::from_slice(&response.payload).unwrap_or_default();
     let Some(seq) = ack["seq"].as_u64().filter(|_| ack.get("error").is_none()) else { return false };
-    world.early_acks.note_ack(world, Ack { stream, seq: Seq(seq), id, sent, is_synced: needs_sync });
+    world
+        .early_acks
+        .note_ack(world, Ack { stream, seq: Seq(seq), id, sent, is_synced: needs_sync || is_synced(stream) });
     true
 }
 

@@ -167,6 +167,7 @@ fn early_acks_are_lost_only_with_a_quorum() {
         "interrupted recoveries",
         "votes of survivors",
         "options turned off",
+        "disposable consumers",
     ];
     run_seeds("early_acks_are_lost_only_with_a_quorum", Run::early, 24, &exercised);
 }

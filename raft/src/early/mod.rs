@@ -3,6 +3,8 @@
 //! An *early* entry commits when every voter has received it, or when a quorum has synced it. openraft knows nothing of that.
 //! Replicas report such an entry once it is written, and the leader passes each report on only when it [counts](receipts).
 //!
+//! A *disposable* entry commits once it is written, if its group has no other member that could remember it after a power cut.
+//!
 //! Hot path: a group that has never had an early entry pays one atomic load for each append and response. Another takes one lock.
 
 mod receipts;
@@ -17,7 +19,7 @@ use futures::StreamExt as _;
 use futures::future::FutureExt as _;
 use futures::stream::FuturesUnordered;
 use levee_protocol::ids::NodeId;
-use levee_storage::{Done, EntryLog};
+use levee_storage::{AppendMode, Done, EntryLog, Sync};
 use openraft::EntryPayload;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::storage::IOFlushed;
@@ -33,12 +35,26 @@ use crate::group::Group;
 use crate::replication::network::{Link, Members};
 use crate::runtime::tasks::spawn;
 use crate::store::state_machine::write_completion;
-use crate::types::{AppendRequest, Entry, LeaderId, LogId, TypeConfig, Vote};
+use crate::types::{AppendRequest, Entry, LeaderId, LogId, StoredMembership, TypeConfig, Vote};
 
 /// The time between the syncs of a log that has early appends. All groups of a node sync at the same instants.
 const SYNC_INTERVAL_MILLIS: u64 = 40;
-/// After so many intervals without an early append, a power cut no longer makes the replica suspect. The next one is synced.
+/// After so many intervals without an early append of messages, a power cut no longer makes the replica suspect. The next one is synced.
 const IDLE_INTERVALS: u32 = 50;
+
+/// Whether an entry without messages may commit before its sync.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub struct SyncWaiver {
+    /// It is an [early entry](Group::propose_early), which each replica syncs unless it has had early messages just before.
+    pub is_early: bool,
+    /// Its loss harms nobody and need not be reported. That saves its sync in a group with one member.
+    pub is_disposable: bool,
+}
+
+impl SyncWaiver {
+    /// The entry commits when a quorum has synced it.
+    pub const NONE: Self = Self { is_early: false, is_disposable: false };
+}
 
 /// One replica's part in early commits, as a leader or a follower.
 pub(crate) struct EarlyAcks {
@@ -52,9 +68,13 @@ pub(crate) struct EarlyAcks {
     has_led: AtomicBool,
     leading: Mutex<Option<Leading>>,
     counted: Notify,
-    /// The numbers of early appends that were queued, and that were reported.
+    /// The numbers of early appends with messages that were queued, and that were reported. Only those keep the log's marker.
     queued: AtomicU64,
     written: AtomicU64,
+    /// Whether an early append without messages was reported since the syncer last looked.
+    has_written_commands: AtomicBool,
+    /// Whether a disposable append was queued since the last membership.
+    has_disposable: AtomicBool,
     is_syncer_running: AtomicBool,
 }
 
@@ -71,10 +91,15 @@ struct Leading {
 /// What an append needs from the disk.
 #[derive(Clone, Copy)]
 pub(crate) struct Appending {
-    /// The number of its messages, if it may be reported before its sync.
-    pub(crate) early_messages: Option<u32>,
+    pub(crate) mode: AppendMode,
     /// Its last entry, if this node leads and counts receipts.
     own: Option<LogId>,
+}
+
+impl Appending {
+    fn new(early_messages: Option<u32>, own: Option<LogId>) -> Self {
+        Self { mode: early_messages.map_or(AppendMode::Synced, AppendMode::Early), own }
+    }
 }
 
 impl EarlyAcks {
@@ -95,6 +120,8 @@ impl EarlyAcks {
             counted: Notify::new(),
             queued: AtomicU64::new(0),
             written: AtomicU64::new(0),
+            has_written_commands: AtomicBool::new(false),
+            has_disposable: AtomicBool::new(false),
             is_syncer_running: AtomicBool::new(false),
         });
         // A process that was killed has left unsynced appends.
@@ -105,30 +132,61 @@ impl EarlyAcks {
         early
     }
 
+    /// Syncs the disposable entries if these ones change the members. openraft replicates to a new member as soon as the append
+    /// has begun, and that member must not apply an entry that this one can still lose.
+    pub(crate) async fn sync_before_new_members(
+        &self,
+        entries: &[Entry],
+    ) -> Result<(), levee_storage::Error> {
+        if entries.iter().any(is_membership) && self.has_disposable.swap(false, Ordering::Relaxed) {
+            self.sync_log().await?;
+        }
+        Ok(())
+    }
+
+    async fn sync_log(&self) -> Result<(), levee_storage::Error> {
+        let (done, synced) = write_completion();
+        self.log.sync_early(done);
+        synced.await
+    }
+
     /// Decides how entries are appended. This must precede their append, after which replication may send them.
     pub(crate) fn begin_append(self: &Arc<Self>, entries: &[Entry]) -> Appending {
-        let is_membership = |entry: &&Entry| matches!(entry.payload, EntryPayload::Membership(_));
-        if let Some(members) = entries.iter().rfind(is_membership) {
+        if let Some(members) = entries.iter().rfind(|entry| is_membership(entry)) {
             self.members_index.store(members.log_id.index, Ordering::Relaxed);
         }
         let asked =
             entries.iter().try_fold(0, |sum: u32, entry| Some(sum.saturating_add(early_messages(entry)?)));
         let appending = match entries.last().map(|last| last.log_id) {
-            None => Appending { early_messages: None, own: None },
+            None => Appending::new(None, None),
             // No leader sends the entries of an earlier one as early.
-            Some(last) if last.leader_id.node_id != self.node => {
-                Appending { early_messages: asked, own: None }
+            Some(last) if last.leader_id.node_id != self.node => Appending::new(asked, None),
+            Some(last)
+                if entries.iter().all(is_disposable)
+                    && self.log.sync() == Sync::Always
+                    && self.is_alone() =>
+            {
+                self.begin_disposable_append(last)
             }
             Some(last) => self.begin_own_append(entries, last, asked),
         };
-        if appending.early_messages.is_some() {
+        if matches!(appending.mode, AppendMode::Early(1..)) {
             self.on_queued();
         }
         appending
     }
 
+    /// Such an append gives no receipt, because it is neither early nor synced.
+    fn begin_disposable_append(&self, last: LogId) -> Appending {
+        self.has_disposable.store(true, Ordering::Relaxed);
+        if let Some(leading) = self.leading.lock().as_mut().filter(|leading| leading.id == last.leader_id) {
+            leading.receipts.append_other(last.index + 1);
+        }
+        Appending { mode: AppendMode::Disposable, own: None }
+    }
+
     fn begin_own_append(&self, entries: &[Entry], last: LogId, asked: Option<u32>) -> Appending {
-        let synced = Appending { early_messages: None, own: None };
+        let synced = Appending::new(None, None);
         if asked.is_none() && !self.has_led.load(Ordering::Acquire) {
             return synced;
         }
@@ -145,24 +203,38 @@ impl EarlyAcks {
             .filter(|_| self.has_settled_voters(leading) && leading.receipts.are_all_prompt(Instant::now()));
         match asked {
             Some(_) => leading.receipts.append_early(first, entries.iter().filter_map(early_messages)),
-            None => leading.receipts.append_synced(last.index + 1),
+            None => leading.receipts.append_other(last.index + 1),
         }
-        Appending { early_messages: asked, own: Some(last) }
+        Appending::new(asked, Some(last))
+    }
+
+    /// Reads the members, if this node votes and no change is in progress.
+    fn with_settled_members<T>(&self, read: impl FnOnce(&StoredMembership) -> T) -> Option<T> {
+        let members = self.members.read();
+        let server = members.as_ref()?.borrow_watched();
+        let (latest, id) = (&server.membership_config, (*server.membership_config.log_id())?);
+        // The founders have agreed on the first entry before they wrote it.
+        let is_committed = id.index == 0 || Some(id) == *server.committed_membership_config.log_id();
+        let is_settled = id.index >= self.members_index.load(Ordering::Relaxed)
+            && is_committed
+            && latest.membership().get_joint_config().len() == 1
+            && latest.voter_ids().any(|voter| voter == self.node);
+        is_settled.then(|| read(latest))
+    }
+
+    /// Whether the group has no other member, not even a learner.
+    pub(crate) fn is_alone(&self) -> bool {
+        self.with_settled_members(|members| members.nodes().count()) == Some(1)
     }
 
     /// Whether no change of the members is in progress. If so, `leading` gets the present voters.
     fn has_settled_voters(&self, leading: &mut Leading) -> bool {
-        let members = self.members.read();
-        let Some(server) = members.as_ref().map(|members| members.borrow_watched()) else { return false };
-        let (latest, id) = (&server.membership_config, *server.membership_config.log_id());
-        let is_settled = id.is_some_and(|id| id.index >= self.members_index.load(Ordering::Relaxed))
-            && id == *server.committed_membership_config.log_id()
-            && latest.membership().get_joint_config().len() == 1
-            && latest.voter_ids().any(|voter| voter == self.node);
-        if is_settled && std::mem::replace(&mut leading.members, id) != id {
-            leading.receipts.set_voters(latest.voter_ids());
-        }
-        is_settled
+        let adopt = |members: &StoredMembership| {
+            if std::mem::replace(&mut leading.members, *members.log_id()) != *members.log_id() {
+                leading.receipts.set_voters(members.voter_ids());
+            }
+        };
+        self.with_settled_members(adopt).is_some()
     }
 
     /// The membership that was appended last may be gone. The remaining one is published before this node leads again.
@@ -172,7 +244,7 @@ impl EarlyAcks {
 
     /// Tells openraft of a written append, now or once that counts.
     pub(crate) fn end_append(&self, appending: Appending, report: IOFlushed<TypeConfig>) {
-        let is_synced = appending.early_messages.is_none();
+        let is_synced = appending.mode == AppendMode::Synced;
         match appending.own {
             Some(last) => {
                 let receipt = Receipt { node: self.node, next: last.index + 1, is_synced, asked_at: None };
@@ -180,8 +252,10 @@ impl EarlyAcks {
             }
             None => report.io_completed(Ok(())),
         }
-        if !is_synced {
-            self.written.fetch_add(1, Ordering::SeqCst);
+        match appending.mode {
+            AppendMode::Early(0) => self.has_written_commands.store(true, Ordering::SeqCst),
+            AppendMode::Early(_) => _ = self.written.fetch_add(1, Ordering::SeqCst),
+            AppendMode::Synced | AppendMode::Disposable => {}
         }
     }
 
@@ -209,7 +283,7 @@ impl EarlyAcks {
         own: Option<IOFlushed<TypeConfig>>,
     ) -> bool {
         let mut state = self.leading.lock();
-        // A later leadership has begun with a synced entry, whose report has covered this one.
+        // A later leadership has begun with an entry whose report has covered this one.
         let Some(Leading { receipts, held, .. }) = state.as_mut().filter(|leading| leading.id == leader)
         else {
             return false;
@@ -309,7 +383,20 @@ fn early_messages(entry: &Entry) -> Option<u32> {
     }
 }
 
-/// `covered` is the number of early appends for which a sync has begun.
+fn is_membership(entry: &Entry) -> bool {
+    matches!(entry.payload, EntryPayload::Membership(_))
+}
+
+/// A blank entry commits the earlier ones, which the leader's vote has synced, and changes no state.
+fn is_disposable(entry: &Entry) -> bool {
+    match &entry.payload {
+        EntryPayload::Normal(proposed) => proposed.is_disposable,
+        EntryPayload::Blank => true,
+        EntryPayload::Membership(_) => false,
+    }
+}
+
+/// `covered` is the number of early appends with messages for which a sync has begun.
 async fn sync_until_idle(early: Weak<EarlyAcks>, mut covered: u64) {
     let mut idle = 0;
     loop {
@@ -318,7 +405,8 @@ async fn sync_until_idle(early: Weak<EarlyAcks>, mut covered: u64) {
         let Some(early) = early.upgrade() else { return };
         let written = early.written.load(Ordering::SeqCst);
         idle = if early.queued.load(Ordering::SeqCst) == covered { idle + 1 } else { 0 };
-        if std::mem::replace(&mut covered, written) != written {
+        let has_commands = early.has_written_commands.swap(false, Ordering::SeqCst);
+        if std::mem::replace(&mut covered, written) != written || has_commands {
             early.sync(Box::new(drop));
         }
         if idle >= IDLE_INTERVALS {
@@ -336,10 +424,13 @@ async fn sync_until_idle(early: Weak<EarlyAcks>, mut covered: u64) {
 
 impl Group {
     /// On the leader: returns once a quorum has synced all that was committed before the call. That is at once unless there were
-    /// early entries. A copy that must never be ahead of the group calls this between reading and sending.
+    /// early or disposable entries. A copy that must never be ahead of the group calls this between reading and sending.
     pub async fn sync_committed(&self) -> Result<(), Error> {
         let (core, network) = (&self.0, &self.0.instance.network);
         let early = &network.early;
+        if core.log.has_unsynced_disposable() {
+            early.sync_log().await?;
+        }
         let unsynced = |leading: &Leading| {
             Some((
                 leading.id,
@@ -354,7 +445,7 @@ impl Group {
         if !seen.leading {
             return Err(Error::NotLeader { group: core.id, leader: seen.leader });
         }
-        // A later leadership has begun with a synced entry.
+        // A later leadership has begun with a synced vote or entry.
         if seen.raft_term != leader.term {
             return Ok(());
         }

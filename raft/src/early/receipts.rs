@@ -96,8 +96,8 @@ impl Receipts {
         self.appended += (self.messages.len() - before) as u64;
     }
 
-    /// Adds entries up to `next` that must be synced.
-    pub(super) fn append_synced(&mut self, next: u64) {
+    /// Adds entries up to `next` that are not early.
+    pub(super) fn append_other(&mut self, next: u64) {
         (self.early_from, self.appended) = (next, next);
         self.messages.clear();
     }
@@ -231,7 +231,7 @@ mod tests {
         let early = |receipts: &Receipts| requests.map(|(first, next)| receipts.early_messages(first, next));
 
         assert_eq!(early(&receipts), [Some(12), Some(7), Some(0), None, None]);
-        receipts.append_synced(13);
+        receipts.append_other(13);
         receipts.append_early(13, [1].into_iter());
 
         assert_eq!(early(&receipts), [None; 5]);

@@ -24,7 +24,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use levee_protocol::ids::{GroupId, NodeId};
-use levee_storage::kind::BLOCK;
+use levee_storage::kind::{BLOCK, INLINE};
 use levee_storage::{EntryLog, LogEntry, SpaceClass, Storage};
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::{Instant as _, ServerState};
@@ -32,6 +32,7 @@ use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
 use crate::config::Config;
+use crate::early::SyncWaiver;
 use crate::election::ElectionTriggers;
 use crate::election::leadership::Leadership;
 use crate::election::peers::Peers;
@@ -198,7 +199,7 @@ impl Group {
     ) {
         debug_assert!(!self.0.is_volatile, "a memory group does not wait for syncs anyway");
         let room = if kind == BLOCK { SpaceClass::Messages } else { SpaceClass::SmallEntries };
-        let proposed = Proposed { kind, payload, early_messages: Some(messages) };
+        let proposed = Proposed { early_messages: Some(messages), ..Proposed::synced(kind, payload) };
         if let Err((then, error)) = self.try_propose(raft_term, room, proposed, then) {
             then(Err(error));
         }
@@ -213,12 +214,28 @@ impl Group {
         }
     }
 
-    /// Like [`propose`](Self::propose), for a rare small entry that a full disk takes as long as it takes a new leader's.
-    pub fn propose_essential(&self, kind: u8, payload: Bytes) -> Proposal {
+    /// Proposes an entry without messages. With a term, it is valid only in that term, as with [`propose_in`](Self::propose_in).
+    pub fn propose_command(&self, raft_term: Option<u64>, payload: Bytes, waiver: SyncWaiver) -> Proposal {
+        self.propose_inline(raft_term, SpaceClass::SmallEntries, payload, waiver)
+    }
+
+    /// Like [`propose_command`](Self::propose_command), for a rare entry that a full disk takes as long as it takes a new leader's.
+    pub fn propose_essential(&self, payload: Bytes, waiver: SyncWaiver) -> Proposal {
+        self.propose_inline(None, SpaceClass::Essential, payload, waiver)
+    }
+
+    fn propose_inline(
+        &self,
+        raft_term: Option<u64>,
+        room: SpaceClass,
+        payload: Bytes,
+        waiver: SyncWaiver,
+    ) -> Proposal {
+        let SyncWaiver { is_early, is_disposable } = waiver;
+        let proposed =
+            Proposed { kind: INLINE, payload, early_messages: is_early.then_some(0), is_disposable };
         let (then, proposal) = Proposal::new();
-        if let Err((then, error)) =
-            self.try_propose(None, SpaceClass::Essential, Proposed::synced(kind, payload), then)
-        {
+        if let Err((then, error)) = self.try_propose(raft_term, room, proposed, then) {
             then(Err(error));
         }
         proposal

@@ -21,14 +21,14 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::FuturesOrdered;
 use futures::{FutureExt, StreamExt};
-use levee_storage::kind::INLINE;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use self::order::{InDoubt, Numbered, Order};
+use crate::early::SyncWaiver;
 use crate::group::Group;
-use crate::group::proposals::{Outcome, Proposal};
+use crate::group::proposals::Outcome;
 use crate::machine::Reply;
 
 mod order;
@@ -88,6 +88,7 @@ pub enum Urgency {
 /// One entry.
 struct Entry<C> {
     payload: Bytes,
+    is_disposable: bool,
     confirmations: Vec<C>,
 }
 
@@ -194,11 +195,11 @@ impl<R, C: Send + 'static> Outbox<R, C> {
         encode: impl Fn(Vec<R>) -> Bytes,
         confirm: impl Fn(Vec<C>, Reply),
     ) {
-        self.run_early(group, raft_term, encode, confirm, || false).await;
+        self.run_early(group, raft_term, encode, confirm, || false, |_| false).await;
     }
 
-    /// Like [`run`](Self::run). While `is_early` says so, an entry without confirmations [may commit before its
-    /// sync](Group::propose_early).
+    /// Like [`run`](Self::run). An entry without confirmations [may commit before its sync](SyncWaiver): it is early while
+    /// `is_early` says so, and disposable if all its reports are.
     pub async fn run_early(
         &self,
         group: &Group,
@@ -206,6 +207,7 @@ impl<R, C: Send + 'static> Outbox<R, C> {
         encode: impl Fn(Vec<R>) -> Bytes,
         confirm: impl Fn(Vec<C>, Reply),
         is_early: impl Fn() -> bool,
+        is_disposable: impl Fn(&R) -> bool,
     ) {
         let mut in_flight = FuturesOrdered::<BoxFuture<'static, (Numbered<Entry<C>>, Outcome)>>::new();
         let mut order = Order::default();
@@ -252,17 +254,19 @@ impl<R, C: Send + 'static> Outbox<R, C> {
                 due = is_more_left.then_some(now);
                 if !reports.is_empty() || !confirmations.is_empty() {
                     made = Some(now);
-                    order.add(Entry { payload: encode(reports), confirmations });
+                    let is_disposable = reports.iter().all(&is_disposable);
+                    order.add(Entry { payload: encode(reports), is_disposable, confirmations });
                     may_propose = true;
                 }
             }
             while may_propose && let Some(entry) = order.take() {
-                let ((then, mut proposal), payload) = (Proposal::new(), entry.entry.payload.clone());
-                if entry.entry.confirmations.is_empty() && is_early() {
-                    group.propose_early(Some(raft_term), INLINE, payload, 0, then);
+                let waiver = if entry.entry.confirmations.is_empty() {
+                    SyncWaiver { is_early: is_early(), is_disposable: entry.entry.is_disposable }
                 } else {
-                    group.propose_in_then(Some(raft_term), INLINE, payload, then);
-                }
+                    SyncWaiver::NONE
+                };
+                let mut proposal =
+                    group.propose_command(Some(raft_term), entry.entry.payload.clone(), waiver);
                 match (&mut proposal).now_or_never() {
                     // Later entries must not overtake it.
                     Some(Err(error)) if !error.may_be_committed() => {

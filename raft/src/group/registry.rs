@@ -7,7 +7,9 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use levee_protocol::ids::{GroupId, NodeId};
-use levee_storage::{EntryLog, Error as StorageError, LogEntry, LogId as StoredLogId, Storage, Sync};
+use levee_storage::{
+    AppendMode, EntryLog, Error as StorageError, LogEntry, LogId as StoredLogId, Storage, Sync,
+};
 use openraft::EntryPayload;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, oneshot, watch};
@@ -427,13 +429,16 @@ fn bootstrap_log(
     let (kind, payload) = codec::stored_payload(EntryPayload::Membership(membership));
     let id = StoredLogId { raft_term: 0, node: *first, index: 0 };
     let (sender, mut refused) = oneshot::channel();
-    log.append(
+    // The vote that follows syncs it, and a founder that loses it writes it again.
+    log.append_as(
         vec![LogEntry { id, kind, payload }],
+        AppendMode::Disposable,
         Box::new(move |result| {
             let _ = sender.send(result);
         }),
+        &|wait| wait(),
     );
-    // A rejection is reported before `append` returns.
+    // A rejection is reported before the call returns.
     refused.try_recv().unwrap_or(Ok(())).map_err(Error::from)
 }
 

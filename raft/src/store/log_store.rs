@@ -4,7 +4,7 @@
 //! preserves the order of one group's appends, votes and truncations, so a vote never overtakes an append or
 //! vice versa. Reads are served from the log's in-memory tail unless a follower is far behind.
 //!
-//! An [early](crate::early) append is reported once it is written, and on the leader once that counts.
+//! An [early](crate::early) or disposable append is reported once it is written, and an early one on the leader once that counts.
 //!
 //! Unsynced groups report an append once it is written, unless it changes the membership: a replica that lost
 //! such a change would count votes and acknowledgements against a quorum that no longer exists.
@@ -23,7 +23,7 @@ use bytes::Bytes;
 use futures::Stream;
 use levee_protocol::ids::GroupId;
 use levee_storage::kind::{BLOCK, MEMBERSHIP};
-use levee_storage::{Batch, Durability, EntryLog, Error, Item, LogEntry, Storage, Sync};
+use levee_storage::{AppendMode, Batch, Durability, EntryLog, Error, Item, LogEntry, Storage, Sync};
 use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use parking_lot::Mutex;
@@ -84,10 +84,10 @@ impl LogStore {
     async fn append_when_space(
         &self,
         entries: Vec<LogEntry>,
-        early_messages: Option<u32>,
+        mode: AppendMode,
         callback: impl Written,
     ) -> Result<(), io::Error> {
-        let Err(mut callback) = self.append_if_space(entries.clone(), early_messages, callback) else {
+        let Err(mut callback) = self.append_if_space(entries.clone(), mode, callback) else {
             return Ok(());
         };
         // Proposals and appends from leaders are normally rejected earlier; those that slip through wait
@@ -95,7 +95,7 @@ impl LogStore {
         tracing::warn!(group = %self.group, "the disk is full; log appends wait for space");
         while !self.closing.load(Ordering::Acquire) {
             tokio::time::sleep(DISK_FULL_RETRY).await;
-            match self.append_if_space(entries.clone(), early_messages, callback) {
+            match self.append_if_space(entries.clone(), mode, callback) {
                 Ok(()) => return Ok(()),
                 Err(back) => callback = back,
             }
@@ -119,15 +119,15 @@ impl LogStore {
     fn append_if_space<F: Written>(
         &self,
         entries: Vec<LogEntry>,
-        early_messages: Option<u32>,
+        mode: AppendMode,
         callback: F,
     ) -> Result<(), F> {
         let refused = Arc::new(Mutex::new(None));
         let when_refused = Arc::clone(&refused);
         // A slow disk must block only this group, not the others.
-        self.log.append_early(
+        self.log.append_as(
             entries,
-            early_messages,
+            mode,
             Box::new(move |result| match result {
                 Err(Error::DiskFull { .. }) => *when_refused.lock() = Some(callback),
                 // A group is removed after its instance has stopped, which cancels the appends that are still queued.
@@ -324,20 +324,21 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
+        let stored = self.log.vote().and_then(|stored| codec::decode_vote(&stored).ok());
         debug_assert!(
-            self.log
-                .vote()
-                .and_then(|stored| codec::decode_vote(&stored).ok())
-                .is_none_or(|stored| stored.leader_id().term <= vote.leader_id().term),
+            stored.is_none_or(|stored| stored.leader_id().term <= vote.leader_id().term),
             "the stored term never decreases"
         );
-        let encoded = codec::encode_vote(vote);
         // A resumed leader saves the vote that it has.
-        if self.log.vote().is_some_and(|stored| stored[..] == encoded[..]) {
+        if stored == Some(*vote) {
             return Ok(());
         }
+        // The only member has synced its vote for itself, and now notes that it has won. After a crash it campaigns anyway.
+        let has_won_alone =
+            stored.is_some_and(|stored| stored.leader_id() == vote.leader_id()) && self.early.is_alone();
+        let durability = if has_won_alone { Durability::Ordered } else { Durability::Synced };
         let (done, saved) = write_completion();
-        self.log.save_vote(encoded, done);
+        self.log.save_vote_as(codec::encode_vote(vote), durability, done);
         saved.await.map_err(io::Error::other)
     }
 
@@ -356,6 +357,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I::IntoIter: OptionalSend,
     {
         let entries = Vec::from_iter(entries);
+        self.early.sync_before_new_members(&entries).await.map_err(io::Error::other)?;
         let (appending, early) = (self.early.begin_append(&entries), Arc::clone(&self.early));
         let entries = entries
             .into_iter()
@@ -371,12 +373,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 Ok(()) => early.end_append(appending, callback),
                 Err(error) => callback.io_completed(Err(io::Error::other(error))),
             };
-            return self.append_when_space(entries, appending.early_messages, report).await;
+            return self.append_when_space(entries, appending.mode, report).await;
         }
         // openraft takes a reported append to cover all earlier ones, so no later one may start before this
         // is durable.
         let (done, written) = write_completion();
-        self.append_when_space(entries, None, done).await?;
+        self.append_when_space(entries, AppendMode::Synced, done).await?;
         written.await.map_err(io::Error::other)?;
         self.sync().await.map_err(io::Error::other)?;
         callback.io_completed(Ok(()));
@@ -444,7 +446,7 @@ mod tests {
         assert!(store.limited_get_log_entries(3, 8).await.unwrap().is_empty());
         assert!(storage.corrupt_groups().is_empty());
         let reported = |result: Result<(), Error>| panic!("a cancelled append reported {result:?}");
-        store.append_when_space(Vec::new(), None, reported).await.unwrap();
+        store.append_when_space(Vec::new(), AppendMode::Synced, reported).await.unwrap();
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

@@ -3,7 +3,8 @@
 //! Such an *early* append is written like any other, so a power cut takes only a suffix of the log, and every block that
 //! remains must be intact. The writer bounds that suffix, and syncs an append that would exceed the bound. It also syncs a
 //! *marker* with the [boot token](crate::boot) before the first one. A log that is opened with a marker that is not trusted is
-//! *suspect*: it may lack entries that it has reported.
+//! *suspect*: it may lack entries that it has reported. Only messages set a marker, so an early append without any is synced
+//! unless there is one. A *disposable* append needs neither a marker nor a bound.
 //!
 //! Hot path: one lock per early append.
 
@@ -25,6 +26,17 @@ pub const UNSYNCED_MESSAGES_MAX: u32 = 10_000;
 const SUSPECT: u8 = 1;
 const MARKED: u8 = 2;
 
+/// When an append to a synced log is reported.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum AppendMode {
+    /// After its sync.
+    Synced,
+    /// Before its sync, if so many messages keep the log within [`UNSYNCED_SPAN_MAX`] and [`UNSYNCED_MESSAGES_MAX`].
+    Early(u32),
+    /// Once it is written. A power cut before the store's next sync takes it, and nothing shows that afterwards.
+    Disposable,
+}
+
 /// The syncs of a store's write-ahead log, which complete in order.
 #[derive(Default)]
 pub(crate) struct SyncCounts {
@@ -38,6 +50,8 @@ pub(crate) struct Early {
     /// Whether the log has its row.
     is_used: AtomicBool,
     is_suspect: AtomicBool,
+    /// The number of the first sync that covers the last disposable append.
+    disposable_until: AtomicU64,
     state: Mutex<State>,
 }
 
@@ -110,7 +124,11 @@ impl Early {
         now: Instant,
     ) -> Admission {
         let mut state = self.state.lock();
-        if !std::mem::replace(&mut state.is_marked, true) {
+        if !state.is_marked {
+            if messages == 0 {
+                return Admission::Synced;
+            }
+            state.is_marked = true;
             self.is_used.store(true, Ordering::Release);
             return Admission::Marked(self.encode(true, boot));
         }
@@ -132,10 +150,21 @@ impl Early {
         Admission::Unsynced
     }
 
-    /// Whether there are early appends that no sync covers, not even a running one.
+    /// Called by the writer for a disposable append.
+    pub(crate) fn admit_disposable(&self, syncs: &SyncCounts) {
+        self.disposable_until.store(syncs.begun.load(Ordering::Acquire) + 1, Ordering::Release);
+    }
+
+    /// Whether a power cut could take a disposable append.
+    pub(crate) fn has_unsynced_disposable(&self, syncs: &SyncCounts) -> bool {
+        self.disposable_until.load(Ordering::Acquire) > syncs.completed.load(Ordering::Acquire)
+    }
+
+    /// Whether there are early or disposable appends that no sync covers, not even a running one.
     pub(crate) fn needs_sync(&self, syncs: &SyncCounts) -> bool {
         let begun = syncs.begun.load(Ordering::Acquire);
-        self.state.lock().unsynced.back().is_some_and(|span| span.syncs_before == begun)
+        self.disposable_until.load(Ordering::Acquire) > begun
+            || self.state.lock().unsynced.back().is_some_and(|span| span.syncs_before == begun)
     }
 
     /// Whether a power cut could take an early append of an entry up to `index`.
@@ -213,6 +242,35 @@ mod tests {
             admitted,
             [Admission::Unsynced, Admission::Synced, Admission::Unsynced, Admission::Synced]
         );
+    }
+
+    #[test]
+    fn an_append_without_messages_is_unsynced_only_under_the_marker_of_others() {
+        let (boot, syncs) = (Boot::of_memory(MemoryDisk::new()), SyncCounts::default());
+        let (early, _) = marked(&boot, &syncs);
+        assert_eq!(early.admit((1, 0), &boot, &syncs, now()), Admission::Unsynced);
+
+        early.unmark(&boot).unwrap();
+
+        assert_eq!(early.admit((2, 0), &boot, &syncs, now()), Admission::Synced);
+        assert!(!early.is_marked());
+    }
+
+    #[test]
+    fn a_disposable_append_sets_no_marker_and_is_unsynced_until_the_next_sync_has_completed() {
+        let (early, syncs) = (Early::default(), SyncCounts::default());
+        let state = || (early.needs_sync(&syncs), early.has_unsynced_disposable(&syncs));
+        syncs.begun.store(1, Ordering::Release);
+
+        early.admit_disposable(&syncs);
+        syncs.completed.store(1, Ordering::Release);
+        assert_eq!(state(), (true, true));
+        syncs.begun.store(2, Ordering::Release);
+        assert_eq!(state(), (false, true));
+        syncs.completed.store(2, Ordering::Release);
+
+        assert_eq!(state(), (false, false));
+        assert!(!early.is_used() && !early.is_marked());
     }
 
     #[test]

@@ -11,9 +11,10 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
-use crate::engine::Scan;
 use crate::engine::keys::{self, HardItem, KeyRange, Table};
+use crate::engine::{Durability, Scan};
 use crate::error::Error;
+use crate::log::early::AppendMode;
 use crate::log::encoded::EncodedEntry;
 use crate::log::entry_row::{EntryRow, LoggedBlocks, has_valid_checksum, kind};
 use crate::log::group::{Group, LogEntry, LogId, Sync, encode_log_id, read_hard_row};
@@ -74,19 +75,12 @@ impl EntryLog {
     /// Like `append`, for a thread that must not block. If the queue is full, `aside` is called with a
     /// closure that blocks until there is capacity.
     pub(crate) fn append_with_blocking(&self, entries: Vec<LogEntry>, done: Done, aside: &dyn Fn(&dyn Fn())) {
-        self.append_early(entries, None, done, aside);
+        self.append_as(entries, AppendMode::Synced, done, aside);
     }
 
-    /// Like `append_with_blocking`. With the number of its messages, the append is early: `done` may be called before the sync,
-    /// within [`UNSYNCED_SPAN_MAX`](crate::UNSYNCED_SPAN_MAX) and [`UNSYNCED_MESSAGES_MAX`](crate::UNSYNCED_MESSAGES_MAX). The
-    /// caller must then call [`sync_early`](Self::sync_early) soon, and [`end_early`](Self::end_early) once the log is idle.
-    pub fn append_early(
-        &self,
-        entries: Vec<LogEntry>,
-        early_messages: Option<u32>,
-        done: Done,
-        aside: &dyn Fn(&dyn Fn()),
-    ) {
+    /// Like `append_with_blocking`, but the mode says when `done` is called. After an early append, the caller must call
+    /// [`sync_early`](Self::sync_early) soon, and [`end_early`](Self::end_early) once the log gets no more messages.
+    pub fn append_as(&self, entries: Vec<LogEntry>, mode: AppendMode, done: Done, aside: &dyn Fn(&dyn Fn())) {
         let bytes: usize = entries.iter().map(LogEntry::memory_bytes).sum();
         if let Err(error) = self.admit(&entries, bytes) {
             return done(Err(error));
@@ -108,8 +102,7 @@ impl EntryLog {
             log.push(entry);
         }
         let committed = log.take_committed().map(encode_log_id);
-        let work =
-            Work::Append { entries: encoded, truncations: log.truncations, committed, mark, early_messages };
+        let work = Work::Append { entries: encoded, truncations: log.truncations, committed, mark, mode };
         // Still under the lock, so that a group's appends are queued in the order of its tail.
         self.storage.queue().push(self.job(work, bytes, Some(done)));
         let has_partial_import = log.partial_import.is_some();
@@ -141,6 +134,12 @@ impl EntryLog {
     pub fn is_unsynced_through(&self, index: u64) -> bool {
         let early = &self.group.early;
         early.is_used() && early.is_unsynced_through(index, &self.storage.queue().syncs)
+    }
+
+    /// Whether a disposable append has been reported, and is not synced.
+    #[must_use]
+    pub fn has_unsynced_disposable(&self) -> bool {
+        self.group.early.has_unsynced_disposable(&self.storage.queue().syncs)
     }
 
     /// Whether the log has ever had an early append, or been suspect.
@@ -327,6 +326,11 @@ impl EntryLog {
     /// Stores the vote. `done` is called once it is on stable storage, in order with appends. Votes are
     /// synced regardless of the group's `Sync`, because a node that loses its vote could vote twice.
     pub fn save_vote(&self, vote: Vec<u8>, done: Done) {
+        self.save_vote_as(vote, Durability::Synced, done);
+    }
+
+    /// Like [`save_vote`](Self::save_vote). The sync may be left out only if the stored vote promises as much as the new one.
+    pub fn save_vote_as(&self, vote: Vec<u8>, durability: Durability, done: Done) {
         if let Err(error) = self.check_usable() {
             return done(Err(error));
         }
@@ -339,7 +343,7 @@ impl EntryLog {
         let mut log = self.group.log.write();
         log.vote = Some(vote.clone());
         let mark = log.first_mark.take();
-        self.storage.queue().push(self.job(Work::Vote { vote, mark }, 0, Some(done)));
+        self.storage.queue().push(self.job(Work::Vote { vote, mark, durability }, 0, Some(done)));
         drop(log);
         self.storage.kick();
     }

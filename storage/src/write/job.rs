@@ -8,6 +8,7 @@ use levee_protocol::ids::GroupId;
 use crate::engine::keys::HardItem;
 use crate::engine::{Durability, Engine, WriteSet};
 use crate::error::Error;
+use crate::log::early::AppendMode;
 use crate::log::encoded::EncodedEntry;
 use crate::log::group::{Group, LogId, LostSuffix};
 use crate::write::batch::Batch;
@@ -37,8 +38,7 @@ pub(crate) enum Work {
         /// The row of the commit position.
         committed: Option<Bytes>,
         mark: Option<Mark>,
-        /// The number of messages, if the append may be reported before its sync.
-        early_messages: Option<u32>,
+        mode: AppendMode,
     },
     /// Completes when a log's earlier appends are synced. The job names no group, so that it delays none of the log's later
     /// appends.
@@ -50,6 +50,7 @@ pub(crate) enum Work {
     Vote {
         vote: Vec<u8>,
         mark: Option<Mark>,
+        durability: Durability,
     },
     /// Deletes the entries in `from..=to` from the end of the log.
     Truncate {

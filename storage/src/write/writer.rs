@@ -26,7 +26,7 @@ use crate::engine::{Durability, Engine, Position, PreparedSync, ValueDurability,
 use crate::error::Error;
 use crate::failpoints::{Failpoint, FailpointSet};
 use crate::gc::erasure;
-use crate::log::early::Admission;
+use crate::log::early::{Admission, AppendMode};
 use crate::log::group::{Group, GroupEntry, LostSuffix, Sync, encode_log_id, read_hard_row};
 use crate::metrics;
 use crate::options::Options;
@@ -193,16 +193,19 @@ impl Writer {
         let set = &mut batch.set;
         let group = outcome.group.as_deref();
         match (work, group) {
-            (Work::Append { entries, truncations, committed, mark, early_messages }, Some(group)) => {
+            (Work::Append { entries, truncations, committed, mark, mode }, Some(group)) => {
                 let space = group.space();
-                let early = entries.first().map(|first| first.index).zip(early_messages);
-                let (keep, needs_sync) = match (group.sync(), early) {
-                    (Sync::Always, None) => (ValueDurability::Durable, true),
-                    (Sync::Always, Some(early)) => {
+                let (keep, needs_sync) = match (group.sync(), mode, entries.first()) {
+                    (Sync::Always, AppendMode::Early(messages), Some(first)) => {
                         batch.has_early = true;
-                        (ValueDurability::Durable, !self.admit_early(set, group, early))
+                        (ValueDurability::Durable, !self.admit_early(set, group, (first.index, messages)))
                     }
-                    (Sync::Never, _) => (ValueDurability::Volatile, false),
+                    (Sync::Always, AppendMode::Disposable, _) => {
+                        group.early.admit_disposable(&self.queue.syncs);
+                        (ValueDurability::Durable, false)
+                    }
+                    (Sync::Always, ..) => (ValueDurability::Durable, true),
+                    (Sync::Never, ..) => (ValueDurability::Volatile, false),
                 };
                 if let Some(last) = entries.last() {
                     let bytes = outcome.bytes;
@@ -233,11 +236,13 @@ impl Writer {
                 }
             }
             (Work::SaveSuspicion, Some(group)) => put_early_row(set, group.id, group.early.row(&self.boot)),
-            (Work::Vote { vote, mark }, Some(group)) => {
+            (Work::Vote { vote, mark, durability }, Some(group)) => {
                 put_mark(set, mark);
                 set.put(Table::HardState, keys::hard_state(group.id, HardItem::Vote), append_checksum(vote));
-                batch.failpoints.add(Failpoint::VoteSynced);
-                batch.sync = true;
+                if durability == Durability::Synced {
+                    batch.failpoints.add(Failpoint::VoteSynced);
+                    batch.sync = true;
+                }
             }
             (Work::Truncate { from, to }, Some(group)) => {
                 truncate(set, group, from, to);

@@ -3,7 +3,8 @@
 //! 1. An acknowledged message is lost only if a quorum of its stream's replicas lost unsynced writes that may have held it. One
 //!    that had to be synced never is.
 //! 2. No sequence has two messages: in the PubAcks, in a replica, or in a copy.
-//! 3. Each loss is within a gap that the stream has reported, and within the bound on its time.
+//! 3. Each loss is within a gap that the stream still reports, and within the bound on its time.
+//! 4. A stream without the option reports no loss.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,7 +17,7 @@ use levee_storage::{Storage, Sync, UNSYNCED_SPAN_MAX};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use super::{MIRROR, STREAMS, TARGET};
+use super::{MIRROR, STREAMS, TARGET, is_synced};
 use crate::host::{Host, Site};
 use crate::node::Process;
 use crate::plan::Feature;
@@ -80,6 +81,13 @@ impl Record {
         world.trace.count("PubAcks");
     }
 
+    /// The highest acknowledged sequence that no power cut may take.
+    pub(super) fn last_synced(&self, stream: &str) -> Seq {
+        let acks = self.acks.lock();
+        let last = acks.iter().rfind(|acked| acked.ack.stream == stream && acked.ack.is_synced);
+        last.map_or(Seq::NONE, |acked| acked.ack.seq)
+    }
+
     /// Promises that the messages which were acknowledged before a time, and have not met a power cut, are synced.
     pub(super) fn note_synced_before(&self, stream: &str, time: Instant) {
         let last_cut = self.cuts.lock().iter().filter(|cut| cut.stream == stream).map(|cut| cut.at).max();
@@ -106,7 +114,7 @@ impl Record {
     }
 }
 
-/// Notes each report, because a stream keeps only its last.
+/// Notes each report, because a stream merges its oldest ones.
 pub(super) async fn collect_reports(world: Arc<World>) {
     loop {
         for (name, _) in STREAMS {
@@ -169,7 +177,12 @@ pub(super) fn check(world: &World) -> Result<(), String> {
 }
 
 fn check_stream(world: &World, name: &'static str, quorum: usize) -> Result<(), String> {
-    let (record, held) = (&world.early_acks, payloads(&leader(world, Site::East, name)?)?);
+    let (record, leader) = (&world.early_acks, leader(world, Site::East, name)?);
+    let (held, reported) =
+        (payloads(&leader)?, leader.replica.read(|machine, _| machine.recent_losses(machine.clock())));
+    if is_synced(name) && !reported.is_empty() {
+        return Err(format!("{name} reports a loss, although it syncs every message"));
+    }
     let (acks, cuts, gaps) = (record.acks.lock(), record.cuts.lock(), record.gaps.lock());
     let (mut given, mut lost_spans) = (held.clone(), BTreeMap::new());
     for Acked { ack: Ack { seq, id, sent, is_synced, .. }, at, log_end } in
@@ -195,6 +208,9 @@ fn check_stream(world: &World, name: &'static str, quorum: usize) -> Result<(), 
             gaps.iter().find(|(stream, certain, skipped)| *stream == name && certain < seq && seq <= skipped);
         let gap =
             gap.ok_or_else(|| format!("{name} has lost the acknowledged message {seq} without a report"))?;
+        if !reported.iter().any(|loss| (loss.last_certain.next()..=loss.skipped_to).contains(seq)) {
+            return Err(format!("{name} no longer reports that it may have lost message {seq}"));
+        }
         let first_acked = *lost_spans.entry(gap.1).or_insert(*at);
         if sent.saturating_duration_since(first_acked) > UNSYNCED_SPAN_MAX {
             return Err(format!("{name} has lost more than {UNSYNCED_SPAN_MAX:?} of messages, up to {seq}"));

@@ -11,7 +11,7 @@ use std::sync::{Arc, OnceLock};
 use levee_broker_core::meta::{MetaMachine, MetaReply, RuledStreams, Touched};
 use levee_protocol::command::MetaCommand;
 use levee_protocol::ids::{GroupId, NodeId};
-use levee_raft::{Group, ProposeError};
+use levee_raft::{Group, ProposeError, SyncWaiver};
 use levee_storage::Storage;
 use levee_storage::kind::INLINE;
 use parking_lot::{Mutex, RwLock};
@@ -186,7 +186,7 @@ impl Meta {
         let payload = command.encode().into_bytes();
         let proposal = match command {
             // Without it, a cluster on full disks would not serve reads or removals.
-            MetaCommand::RaiseLevel { .. } => group.propose_essential(INLINE, payload),
+            MetaCommand::RaiseLevel { .. } => group.propose_essential(payload, SyncWaiver::NONE),
             _ if self.read(MetaMachine::is_level_pending) => {
                 return Err(ProposeError::NotLeader { leader: None });
             }

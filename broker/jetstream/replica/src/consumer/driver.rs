@@ -693,7 +693,9 @@ impl<H: Host> Driver<H> {
         let gathers = is_held_back && confirmations.is_empty();
         let report = if gathers { None } else { dispatch.take_progress() };
         match (report, deferrable) {
-            (Some(report), Some(events)) if confirmations.is_empty() => progress.defer(report, events),
+            (Some(report), Some(events)) if confirmations.is_empty() => {
+                progress.defer(report, events, dispatch.is_disposable());
+            }
             (report, _) => progress.report(report, confirmations, haste),
         }
         drop(inbox.acks);

@@ -24,10 +24,16 @@ use crate::consumer::host::{Host, StreamReplica};
 /// Consumer progress that is not in the log yet, and the reply subjects of the acks to confirm with it.
 #[derive(Default)]
 pub struct Collector {
-    outbox: Outbox<ConsumerProgress, Bytes>,
+    outbox: Outbox<Report, Bytes>,
     counts: Mutex<Counts>,
     /// Notified when a ticket is dropped, an entry is applied, or proposing ends.
     advanced: Notify,
+}
+
+struct Report {
+    progress: ConsumerProgress,
+    /// Whether a power cut may take it without harm.
+    is_disposable: bool,
 }
 
 #[derive(Default)]
@@ -51,13 +57,14 @@ impl Collector {
             // Counted first, so that the count covers every report that is ahead of this one in the outbox.
             self.counts.lock().reported += 1;
         }
+        let report = report.map(|progress| Report { progress, is_disposable: false });
         self.outbox.report(report, confirmations, haste);
     }
 
     /// Queues a report that may wait for about a tenth of a second, unless a request follows it.
-    pub(super) fn defer(&self, report: ConsumerProgress, events: u64) {
+    pub(super) fn defer(&self, progress: ConsumerProgress, events: u64, is_disposable: bool) {
         self.counts.lock().reported += 1;
-        self.outbox.defer(report, events);
+        self.outbox.defer(Report { progress, is_disposable }, events);
     }
 
     /// Discards the reports of a deleted consumer if there are no others, which saves their entry.
@@ -65,8 +72,8 @@ impl Collector {
         let mut counts = self.counts.lock();
         // They count as applied, so no earlier report may be in flight.
         let unapplied = counts.reported - counts.applied;
-        let are_all = |reports: &[ConsumerProgress]| {
-            reports.len() as u64 == unapplied && reports.iter().all(|report| report.name == *name)
+        let are_all = |reports: &[Report]| {
+            reports.len() as u64 == unapplied && reports.iter().all(|report| report.progress.name == *name)
         };
         if self.outbox.discard_if(are_all) {
             counts.applied = counts.reported;
@@ -183,8 +190,9 @@ pub(super) async fn run<H: Host>(
     let _guard = CloseGuard(&collector);
     // How many reports each entry in flight holds, oldest first.
     let in_flight = Mutex::new(VecDeque::new());
-    let encode = |consumers: Vec<ConsumerProgress>| {
-        in_flight.lock().push_back(consumers.len() as u64);
+    let encode = |reports: Vec<Report>| {
+        in_flight.lock().push_back(reports.len() as u64);
+        let consumers = reports.into_iter().map(|report| report.progress).collect();
         let progress = Progress { now: replica.now(&cx.clock), consumers };
         StreamCommand::Progress(progress).encode().into_bytes()
     };
@@ -195,7 +203,8 @@ pub(super) async fn run<H: Host>(
             confirm(&cx, &confirmations);
         }
     };
-    collector.outbox.run_early(replica.group(), raft_term, encode, confirm, || replica.acks_early()).await;
+    let (is_early, is_disposable) = (|| replica.acks_early(), |report: &Report| report.is_disposable);
+    collector.outbox.run_early(replica.group(), raft_term, encode, confirm, is_early, is_disposable).await;
 }
 
 /// Whether the stream existed and was not fenced when an entry was applied. If not, there is nothing to confirm.
@@ -252,7 +261,7 @@ mod tests {
                     dead: Vec::new(),
                     settled: Vec::new(),
                 };
-                collector.defer(report, 1);
+                collector.defer(report, 1, true);
             }
             collector.discard_reports_of(&name("deleted"));
             collector.is_idle()

@@ -1,5 +1,5 @@
-//! Which entries of a stream with `levee.fsync=background` commit before their sync, and what its leader does first after a power
-//! cut (broker/design/early-acks.md).
+//! Which entries of a stream commit before their sync, and what the leader of one with `levee.fsync=background` does first after
+//! a power cut (broker/design/early-acks.md).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,11 +8,13 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use levee_broker_core::stream::StreamMachine;
 use levee_meta::server::Server;
-use levee_protocol::api::fsync;
+use levee_protocol::api::{ConsumerConfig, RetentionPolicy, fsync};
 use levee_protocol::command::StreamCommand;
 use levee_protocol::command::meta::StreamAssignment;
+use levee_protocol::ids::ConsumerName;
 use levee_protocol::record::Block;
 use levee_protocol::wire::headers::HeaderBlock;
+use levee_raft::SyncWaiver;
 use levee_storage::UNSYNCED_MESSAGES_MAX;
 
 use crate::stream::Replica;
@@ -51,6 +53,36 @@ impl Replica {
     pub(crate) fn acks_early(&self) -> bool {
         let EarlyAckOption { is_assigned, is_applied } = &self.early_acks;
         is_applied.load(Ordering::Acquire) && is_assigned.load(Ordering::Acquire)
+    }
+
+    /// Whether a command may commit before its sync.
+    pub(super) fn sync_waiver(&self, command: &StreamCommand) -> SyncWaiver {
+        let is_disposable = match command {
+            // The next leader takes these from the meta group again.
+            StreamCommand::RaiseLevel { .. } | StreamCommand::Configure { .. } => {
+                let is_new = self.read(|machine, _| machine.config().is_none());
+                return SyncWaiver { is_early: false, is_disposable: is_new };
+            }
+            StreamCommand::CreateConsumer { name, config, .. } => {
+                self.is_disposable_consumer(name, Some(config))
+            }
+            StreamCommand::DeleteConsumer { name, .. } => self.is_disposable_consumer(name, None),
+            _ => false,
+        };
+        SyncWaiver { is_early: is_disposable && self.acks_early(), is_disposable }
+    }
+
+    /// Whether a consumer is disposable as it is and as it is requested, and keeps no message in the stream. That of a partition is
+    /// not, because the other partitions may copy it.
+    fn is_disposable_consumer(&self, name: &ConsumerName, requested: Option<&ConsumerConfig>) -> bool {
+        let assignment = self.assignment();
+        assignment.config.retention == RetentionPolicy::Limits
+            && assignment.partition().is_none()
+            && requested.is_none_or(ConsumerConfig::is_disposable)
+            && self.read(|machine, _| {
+                let existing = machine.consumer(name).map(|ledger| ledger.config());
+                !machine.acks_remove() && existing.or(requested).is_some_and(ConsumerConfig::is_disposable)
+            })
     }
 
     /// Whether a block of publishes may commit before its sync. It may not if a sender forgets a message once it is stored, or

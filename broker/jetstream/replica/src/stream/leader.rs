@@ -23,7 +23,6 @@ use levee_protocol::time::Timestamp;
 use levee_raft::{Leadership, ProposeError};
 use levee_runtime::clock::Clock;
 use levee_runtime::tasks;
-use levee_storage::kind::INLINE;
 use parking_lot::Mutex;
 use tokio::sync::futures::{Notified, OwnedNotified};
 use tokio::sync::{Notify, OnceCell};
@@ -460,13 +459,13 @@ impl Replica {
     /// Proposes a command and waits for its reply, and for the removals that it causes. Fails on every node but the leader.
     pub async fn commit(&self, command: &StreamCommand) -> Result<Reply, ProposeError> {
         self.tally_before(command);
-        let payload = command.encode().into_bytes();
+        let (payload, waiver) = (command.encode().into_bytes(), self.sync_waiver(command));
         let proposal = match command {
             // Without these, a stream on a full disk would not serve reads or removals.
             StreamCommand::RaiseLevel { .. } | StreamCommand::SkipUnsynced { .. } => {
-                self.group().propose_essential(INLINE, payload)
+                self.group().propose_essential(payload, waiver)
             }
-            _ => self.group().propose(INLINE, payload),
+            _ => self.group().propose_command(None, payload, waiver),
         };
         let (index, reply) = proposal.await?;
         let reply = *reply.downcast::<Reply>().expect("a stream machine answers with a Reply");

@@ -66,13 +66,19 @@ impl Dispatch {
         !self.held.is_empty()
     }
 
+    /// See [`ConsumerConfig::is_disposable`](levee_protocol::api::ConsumerConfig::is_disposable).
+    #[must_use]
+    pub fn is_disposable(&self) -> bool {
+        self.config.is_disposable()
+    }
+
     /// The number of events in the next progress report, if nothing waits for its commit. A publisher may wait for the space
     /// of the messages that a report removes. A disposable consumer's report counts as one event, since losing it harms no client.
     #[must_use]
     pub fn deferrable_events(&self, stream: &StreamMachine) -> Option<u64> {
         let settles = self.progress.has_settlements() || self.config.ack_policy == AckPolicy::None;
         let is_awaited = self.waits_for_commit() || (settles && stream.acks_remove());
-        let events = if self.config.is_disposable() { 1 } else { self.progress.events() };
+        let events = if self.is_disposable() { 1 } else { self.progress.events() };
         (!is_awaited && self.progress.is_routine()).then_some(events)
     }
 
