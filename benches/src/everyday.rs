@@ -86,6 +86,8 @@ pub fn row_name(call: Call) -> &'static str {
         Call::BackgroundPacedPublish => "publish, 500 a second, `fsync=background`",
         Call::BackgroundPut => "key-value put, `fsync=background`",
         Call::LargePublish => "publish of 200 KB",
+        Call::BatchPublish => "batch of 100 messages of 1 KiB",
+        Call::CreateStream => "create a stream",
         Call::Get => "key-value get",
         Call::GetOnFollower => "key-value get on a follower",
         Call::ListKeys => "list 20 keys",

@@ -26,11 +26,13 @@ fn syncs_on_one_server() -> Result<()> {
         (Call::BackgroundPublish, 0),
         (Call::BackgroundPut, 0),
         (Call::LargePublish, 1),
+        (Call::BatchPublish, 1),
         (Call::Get, 0),
-        // The create and the delete of a consumer.
-        (Call::ListKeys, 2),
-        (Call::GetObject, 2),
+        (Call::ListKeys, 0),
+        (Call::GetObject, 0),
         (Call::Redeclare, 0),
+        // The entry of the meta group, and the new group's vote.
+        (Call::CreateStream, 2),
     ];
     check(1, &Hardware::default(), Wait::Syncs, &expected)
 }
@@ -45,6 +47,7 @@ fn syncs_on_three_servers() -> Result<()> {
         (Call::BackgroundPublish, 0),
         (Call::BackgroundPut, 0),
         (Call::LargePublish, 1),
+        (Call::BatchPublish, 1),
         (Call::Get, 0),
         (Call::GetOnFollower, 0),
         // The create and the delete of a consumer.

@@ -9,6 +9,9 @@ use crate::wait::PATIENCE;
 
 const SMALL_BYTES: usize = 256;
 const LARGE_BYTES: usize = 200_000;
+const BATCH_MESSAGE_BYTES: usize = 1024;
+/// The messages in each write of a batch. A library sends what it has whenever its flusher runs.
+const BATCH_WRITES: [usize; 2] = [60, 40];
 const OBJECT_BYTES: usize = 10_000;
 const KEYS: usize = 20;
 /// Stands for a new consumer's name in a prepared request.
@@ -39,11 +42,15 @@ pub enum Call {
     Redeclare,
     /// Publishes 200 KB, and waits for the PubAck.
     LargePublish,
+    /// Publishes 100 messages of 1 KiB, and then waits for their PubAcks.
+    BatchPublish,
+    /// Creates a stream.
+    CreateStream,
 }
 
 impl Call {
-    /// All calls. The one that leaves the most work for the disk is the last.
-    pub const ALL: [Self; 11] = [
+    /// All calls. Those that leave the most work for the server are the last.
+    pub const ALL: [Self; 13] = [
         Self::Publish,
         Self::PacedPublish,
         Self::BackgroundPublish,
@@ -54,7 +61,9 @@ impl Call {
         Self::ListKeys,
         Self::GetObject,
         Self::Redeclare,
+        Self::BatchPublish,
         Self::LargePublish,
+        Self::CreateStream,
     ];
 
     /// Whether its stream has `levee.fsync=background`.
@@ -68,11 +77,14 @@ impl Call {
 pub struct Caller {
     client: Client,
     inbox: String,
+    replicas: usize,
     consumers: u64,
+    streams: u64,
     publish: Vec<u8>,
     background_publish: Vec<u8>,
     background_put: Vec<u8>,
     large_publish: Vec<u8>,
+    batch: [Vec<u8>; 2],
     update_stream: Vec<u8>,
     update_consumer: Vec<u8>,
     keys: Reader,
@@ -94,6 +106,9 @@ impl Caller {
             background_publish: frame("metrics", &inbox, &random(SMALL_BYTES)),
             background_put: frame("$KV.CACHE.key", &inbox, &random(SMALL_BYTES)),
             large_publish: frame("events", &inbox, &random(LARGE_BYTES)),
+            batch: BATCH_WRITES.map(|count| {
+                (0..count).flat_map(|_| frame("events", &inbox, &random(BATCH_MESSAGE_BYTES))).collect()
+            }),
             update_stream: api("STREAM.UPDATE.JOBS", &stream("JOBS", &["jobs"], replicas)),
             update_consumer: api(endpoint, &consumer),
             keys: Reader::new(
@@ -105,7 +120,9 @@ impl Caller {
             chunks: Reader::new("OBJ_O", "$O.O.C.id", 1, &json!({ "deliver_policy": "all" })),
             client,
             inbox,
+            replicas,
             consumers: 0,
+            streams: 0,
         })
     }
 
@@ -121,6 +138,8 @@ impl Caller {
             }
             Call::BackgroundPut => request(&mut self.client, &self.background_put),
             Call::LargePublish => request(&mut self.client, &self.large_publish),
+            Call::BatchPublish => self.publish_batch(|| Ok(())),
+            Call::CreateStream => self.create_stream(),
             Call::Get | Call::GetOnFollower => self.get("$JS.API.DIRECT.GET.KV_B.$KV.B.key0"),
             Call::ListKeys => self.read(|caller| &caller.keys),
             Call::GetObject => self
@@ -149,6 +168,24 @@ impl Caller {
 
     pub(super) fn send_publish(&mut self) -> Result<()> {
         self.client.write(&self.publish)
+    }
+
+    /// Runs `between` after the first of the batch's two writes.
+    pub(super) fn publish_batch(&mut self, between: impl FnOnce() -> Result<()>) -> Result<()> {
+        self.client.write(&self.batch[0])?;
+        between()?;
+        self.client.write(&self.batch[1])?;
+        (0..BATCH_WRITES.iter().sum::<usize>()).try_for_each(|_| self.receive_pub_ack())
+    }
+
+    fn create_stream(&mut self) -> Result<()> {
+        self.streams += 1;
+        let name = format!("NEW{}", self.streams);
+        let body = stream(&name, &[&name], self.replicas).to_string();
+        request(
+            &mut self.client,
+            &frame(&format!("$JS.API.STREAM.CREATE.{name}"), &self.inbox, body.as_bytes()),
+        )
     }
 
     fn get(&mut self, subject: &str) -> Result<()> {

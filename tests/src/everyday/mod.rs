@@ -108,14 +108,16 @@ impl Testbed {
             // The first publish after a pause is synced.
             caller.call(call)?;
         }
-        counted.count(|| {
-            if call != Call::PacedPublish || wait == Wait::Hops || publish_syncs == 0 {
-                return caller.call(call);
+        let meets_a_sync = wait == Wait::Syncs && publish_syncs > 0;
+        counted.count(|| match call {
+            Call::PacedPublish if meets_a_sync => {
+                caller.send_publish()?;
+                counted.wait_until_begun()?;
+                caller.call(call)?;
+                caller.receive_pub_ack()
             }
-            caller.send_publish()?;
-            counted.wait_until_begun()?;
-            caller.call(call)?;
-            caller.receive_pub_ack()
+            Call::BatchPublish if meets_a_sync => caller.publish_batch(|| counted.wait_until_begun()),
+            _ => caller.call(call),
         })
     }
 }
