@@ -27,7 +27,7 @@ pub(crate) enum Store {
     Inspect(Source),
     /// Read every file and message, and name what is corrupt.
     Verify(Source),
-    /// Write each stream as a directory that `nats stream restore` takes.
+    /// Write each stream as a directory that `nats backup restore stream` takes.
     Export {
         #[command(flatten)]
         source: Source,

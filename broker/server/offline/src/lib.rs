@@ -10,7 +10,7 @@
 //! | `log` | the walk over a group's log |
 //! | `stream` | one stream, rebuilt from its checkpoint and log |
 //! | `messages` | the walk over a stream's messages, around corrupt blocks |
-//! | `archive` | the directories that `nats stream restore` takes |
+//! | `archive` | the directories that `nats backup restore stream` takes |
 //! | `report` | the result, which is also the JSON output |
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

@@ -125,7 +125,7 @@ pub struct ConsumerReport {
 /// A stream's archive.
 #[derive(Clone, Debug, Serialize)]
 pub struct Exported {
-    /// The directory to give to `nats stream restore`.
+    /// The directory to give to `nats backup restore stream`.
     pub directory: String,
     /// The messages in it.
     pub messages: u64,

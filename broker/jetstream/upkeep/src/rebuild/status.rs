@@ -226,7 +226,7 @@ fn explain(rebuilds: &Rebuilds, subject: &Subject, error: &RebuildError) -> (Obs
                 format!(
                     "The stream stays offline and its files are kept. To save what is readable, run `levee store \
                      export` on {store}; then, or to give it up, delete it with `nats stream rm {name}`, and load the \
-                     archive with `nats stream restore`"
+                     archive with `nats backup restore stream`"
                 ),
             )
         }

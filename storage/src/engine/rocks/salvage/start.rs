@@ -97,7 +97,7 @@ pub(crate) fn only_copy(dir: &Path, cause: &str) -> Error {
     let reason = format!(
         "{cause}. This server has no peers to rebuild from, so it leaves the store unchanged. Restore the directory \
          from a backup; or save what is readable with `levee store export`, start on an empty directory, and load \
-         the archives with `nats stream restore`"
+         the archives with `nats backup restore stream`"
     );
     Error::Open { dir: dir.to_path_buf(), reason }
 }
