@@ -1,8 +1,21 @@
-//! Durations as text, the way NATS writes them: `1h30m`, `1.5s`, `250ms`.
+//! Durations as text. [`parse_with_days`] reads those that people write in files and flags.
 //!
-//! The code is our own, because it must match Go's durations in nats-server exactly, and apply rules must not change with an update.
+//! Two parts of its grammar are also stored formats, which must not grow, because servers of different releases read them:
+//! [`parse_duration`] for the protocol, and [`parse_span`] for the resources of the event gateway.
+//!
+//! The code for the protocol is our own, because it must match Go's durations in nats-server exactly, and apply rules must not
+//! change with an update.
+
+use jiff::{Span, SpanRelativeTo};
 
 use crate::time::Nanos;
+
+const DAY: i64 = 24 * 3600 * 1_000_000_000;
+const WEEK: i64 = 7 * DAY;
+const YEAR: i64 = 365 * DAY;
+/// As in the `nats` CLI, but without its `M` for 30 days, which is too easily taken for minutes.
+const LONG_UNITS: [(&str, i64); 6] =
+    [("d", DAY), ("D", DAY), ("w", WEEK), ("W", WEEK), ("y", YEAR), ("Y", YEAR)];
 
 const UNITS: [(&str, i64); 8] = [
     ("ns", 1),
@@ -21,10 +34,41 @@ pub fn parse_duration(text: &str) -> Option<Nanos> {
     parse(text, &[])
 }
 
-/// Like [`parse_duration`], and `d` is 24 hours. It is for files and flags: the protocol has no days.
+/// Reads a duration of a file or a flag: `1h30m`, `1.5d`, `2w`, `1y`, `90 minutes` or `PT0.2S`.
+///
+/// A day is 24 hours, and a year is 365 days. Months are refused, because their lengths differ. So is `1,000h`, which is one hour
+/// in some countries.
 #[must_use]
 pub fn parse_with_days(text: &str) -> Option<Nanos> {
-    parse(text, &[("d", 24 * 3600 * 1_000_000_000)])
+    parse(text, &LONG_UNITS).or_else(|| {
+        let span: Span = text.parse().ok().filter(|_| !has_digit_group(text, &[',']))?;
+        let years = i64::from(span.get_years()).saturating_mul(YEAR);
+        Some(Nanos(length(span.years(0))?.0.saturating_add(years).max(-i64::MAX)))
+    })
+}
+
+/// Reads ISO 8601, such as `P7D`, or units up to weeks in descending order, such as `1d 12h`.
+#[must_use]
+pub fn parse_span(text: &str) -> Option<Nanos> {
+    length(text.parse().ok()?)
+}
+
+/// Whether one of the separators comes before exactly three digits, and so could separate thousands or a fraction.
+#[must_use]
+pub fn has_digit_group(text: &str, separators: &[char]) -> bool {
+    text.split(separators).skip(1).any(|rest| rest.bytes().take_while(u8::is_ascii_digit).count() == 3)
+}
+
+/// Rewrites a duration that only [`parse_with_days`] reads, so that each stored format reads it. Any other text stays as it is.
+#[must_use]
+pub fn storable(text: &str, is_stored_form: impl Fn(&str) -> bool) -> String {
+    parse_with_days(text).filter(|_| !is_stored_form(text)).map_or_else(|| text.to_owned(), format_duration)
+}
+
+/// Saturates at 292 years. `None` if it has months or years.
+fn length(span: Span) -> Option<Nanos> {
+    let nanos = span.to_duration(SpanRelativeTo::days_are_24_hours()).ok()?.as_nanos();
+    Some(Nanos(i64::try_from(nanos).unwrap_or(if nanos < 0 { -i64::MAX } else { i64::MAX })))
 }
 
 fn parse(text: &str, more_units: &[(&str, i64)]) -> Option<Nanos> {
@@ -59,7 +103,7 @@ fn scaled(number: &str, scale: i64) -> Option<i64> {
         return None;
     }
     let value = if whole.is_empty() { 0 } else { whole.parse::<i64>().ok()?.checked_mul(scale)? };
-    // Eighteen digits are below a nanosecond even of an hour.
+    // Eighteen digits are below a nanosecond even of a year.
     let digits = &fraction[..fraction.len().min(18)];
     if digits.is_empty() {
         return Some(value);
@@ -137,6 +181,39 @@ mod tests {
     }
 
     #[test]
+    fn files_and_flags_take_the_spellings_of_other_tools() {
+        for (text, same) in [
+            ("1y", "8760h"),
+            ("1Y2W3D", "9168h"),
+            ("0.5y", "4380h"),
+            ("2w", "336h"),
+            ("30m1h", "90m"),
+            ("1 year, 1 day", "8784h"),
+            ("90 minutes", "90m"),
+            ("1h 30m", "90m"),
+            ("1,5h", "90m"),
+            ("P1Y1D", "8784h"),
+            ("PT0.2S", "200ms"),
+            ("-1 year", "-8760h"),
+        ] {
+            assert_eq!(parse_with_days(text), Some(parse_duration(same).unwrap()), "{text}");
+        }
+        for text in ["", "5", "-1", "1M", "1mo", "P1M", "1y 1mo", "1,000h", "soon"] {
+            assert_eq!(parse_with_days(text), None, "{text}");
+        }
+        assert_eq!(parse_with_days("1000y"), Some(Nanos(i64::MAX)));
+    }
+
+    #[test]
+    fn the_stored_formats_get_no_new_spelling() {
+        let stored = |text| storable(text, |text| parse_span(text).is_some());
+
+        assert!(["1y", "1.5d", "0", "30m1h"].iter().all(|text| parse_span(text).is_none()));
+        assert!(["1w", "1y", "PT1S", "1 s"].iter().all(|text| parse_duration(text).is_none()));
+        assert_eq!(["7d", "P1D", "1y", "0", "soon"].map(stored), ["7d", "P1D", "8760h0m0s", "0s", "soon"]);
+    }
+
+    #[test]
     fn durations_are_written_as_nats_writes_them() {
         let check = |nanos: i64, text: &str| assert_eq!(format_duration(Nanos(nanos)), text);
 
@@ -153,11 +230,21 @@ mod tests {
         #[test]
         fn what_is_written_is_read_back(nanos in -i64::MAX..i64::MAX) {
             prop_assert_eq!(parse_duration(&format_duration(Nanos(nanos))), Some(Nanos(nanos)));
+            prop_assert_eq!(parse_span(&format_duration(Nanos(nanos))), Some(Nanos(nanos)));
+        }
+
+        #[test]
+        fn what_a_stored_format_reads_means_the_same_in_a_file(
+            text in "([0-9]{1,3}(\\.[0-9]{1,9})?(w|d|h|m|s|ms|us|ns)){1,3}"
+        ) {
+            for stored in [parse_duration(&text), parse_span(&text)].into_iter().flatten() {
+                prop_assert_eq!(parse_with_days(&text), Some(stored));
+            }
         }
 
         #[test]
         fn arbitrary_text_never_panics(text in ".*") {
-            let _ = parse_duration(&text);
+            let _ = (parse_duration(&text), parse_with_days(&text));
         }
     }
 }

@@ -8,7 +8,7 @@ use jiff::civil::{Date, DateTime};
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 use jiff::{SignedDuration, ZonedDateTime};
 
-use crate::api::duration_text::parse_duration;
+use crate::api::duration_text::{parse_duration, storable};
 use crate::api::error::ApiError;
 use crate::time::{Nanos, Timestamp};
 
@@ -104,6 +104,31 @@ impl Schedule {
             Self::Cron(cron) => cron.next(from.plus(Nanos(-1))),
         }
     }
+}
+
+/// Rewrites a pattern of crontab or of a file as [`Schedule::parse`] takes it: with seconds, with Sunday as 0, and with an interval
+/// in the protocol's units. A valid pattern changes only in its spaces.
+#[must_use]
+pub fn canonical(pattern: &str) -> String {
+    let mut words: Vec<String> = pattern.split_whitespace().map(str::to_owned).collect();
+    if let Some((_, interval)) = words.split_first().filter(|(first, _)| *first == "@every") {
+        return format!("@every {}", storable(&interval.join(" "), |text| parse_duration(text).is_some()));
+    }
+    if words.len() == 5 {
+        words.insert(0, "0".to_owned());
+    }
+    if let [_, _, _, _, _, weekday] = &mut words[..] {
+        *weekday = weekday.split(',').map(with_sunday_as_zero).collect::<Vec<_>>().join(",");
+    }
+    words.join(" ")
+}
+
+/// In crontab, Sunday is also 7, so that a range can end with it.
+fn with_sunday_as_zero(part: &str) -> String {
+    let days = field(&part.to_ascii_lowercase().replace("-sun", "-7"), 0, 7, &WEEKDAYS);
+    let Some(days) = days.filter(|_| field(part, 0, 6, &WEEKDAYS).is_none()) else { return part.to_owned() };
+    let days = days | (days >> 7);
+    (0..7).filter(|day| has(days, *day)).map(|day| day.to_string()).collect::<Vec<_>>().join(",")
 }
 
 /// The time of `@at`.
@@ -286,6 +311,29 @@ mod tests {
         ] {
             assert_eq!(Schedule::parse(pattern, None).unwrap_err().err_code, 10189, "{pattern:?}");
         }
+    }
+
+    #[test]
+    fn patterns_of_crontab_and_of_files_become_those_of_nats() {
+        for (typed, stored) in [
+            ("0 3 * * 7", "0 0 3 * * 0"),
+            ("0 0 3 * * 5-7", "0 0 3 * * 0,5,6"),
+            ("0 3 * * 0-7", "0 0 3 * * 0,1,2,3,4,5,6"),
+            ("0 3 * * 1-7/2", "0 0 3 * * 0,1,3,5"),
+            ("0 3 * * 2-7/2", "0 0 3 * * 2,4,6"),
+            ("0 3 * * Mon,SAT-SUN", "0 0 3 * * Mon,0,6"),
+            ("7 7 7 7 */7", "0 7 7 7 7 */7"),
+            ("0  3 * * 1/2", "0 0 3 * * 1/2"),
+            ("0 3 * * sun-sun", "0 0 3 * * sun-sun"),
+            ("@every 90m", "@every 90m"),
+            ("@every 1d", "@every 24h0m0s"),
+            ("@every 5 minutes", "@every 5m0s"),
+            ("@daily", "@daily"),
+        ] {
+            assert_eq!(canonical(typed), stored);
+            assert!(Schedule::parse(stored, None).is_ok(), "{stored}");
+        }
+        assert!(Schedule::parse(&canonical("0 3 * * 8"), None).is_err());
     }
 
     #[test]

@@ -53,7 +53,9 @@ impl LocalRetention {
         }
     }
 
-    fn parse(text: &str) -> Option<Self> {
+    /// Reads the value of the option.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Self> {
         if text.len() > VALUE_BYTES_MAX {
             return None;
         }

@@ -1,4 +1,4 @@
-//! Durations as Go writes them, `1h2m3.5s` or `250ms`, and days.
+//! The durations of a configuration file.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ pub(crate) struct InvalidDuration(String);
 
 /// Reads a duration. Negative ones are refused: nothing here takes one.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, InvalidDuration> {
-    let span = duration_text::parse_with_days(text).filter(|_| !text.starts_with('-'));
+    let span = duration_text::parse_with_days(text).filter(|span| span.0 >= 0 && !text.starts_with('-'));
     span.map(Nanos::to_std).ok_or_else(|| InvalidDuration(text.to_owned()))
 }
 
@@ -38,6 +38,8 @@ mod tests {
         check(".5s", Some(500_000_000));
         check("100us", Some(100_000));
         check("2d", Some(172_800_000_000_000));
+        check("1w", Some(604_800_000_000_000));
+        check("5s ago", None);
         check("", None);
         check("10", None);
         check("abc", None);

@@ -2,6 +2,10 @@
 
 use std::time::{Duration, SystemTime};
 
+use levee_protocol::api::duration_text::{parse_span, parse_with_days, storable};
+use levee_protocol::time::Nanos;
+use serde_json::Value;
+
 use crate::Invalid;
 
 /// The limit on a backoff, and on a sink's `Retry-After` unless `retryAfterMax` is larger.
@@ -96,13 +100,19 @@ pub fn retry_after(header: &str, now: SystemTime) -> Option<Duration> {
     }
 }
 
-/// Parses an ISO 8601 duration such as `PT0.2S` or `P7D`, or a short form such as `200ms` or `7d`.
+/// Parses a duration as a resource stores it, or in any other spelling of files and flags.
 pub fn parse_duration(text: &str) -> Result<Duration, Invalid> {
-    let span = text.parse::<jiff::Span>().ok();
-    let signed = span.and_then(|span| span.to_duration(jiff::SpanRelativeTo::days_are_24_hours()).ok());
-    signed
-        .and_then(|signed| signed.try_into().ok())
-        .ok_or_else(|| Invalid::new("expected a duration such as PT0.2S, 200ms or 7d"))
+    let span = parse_span(text).or_else(|| parse_with_days(text)).filter(|span| *span >= Nanos::ZERO);
+    span.map(Nanos::to_std).ok_or_else(|| Invalid::new("expected a duration such as 200ms, 7d, 1y or PT0.2S"))
+}
+
+/// Rewrites the durations at these pointers of a document in the stored form, which the servers of every release read.
+pub(crate) fn make_storable(document: &mut Value, pointers: &[&str]) {
+    for pointer in pointers {
+        if let Some(Value::String(text)) = document.pointer_mut(pointer) {
+            *text = storable(text, |text| parse_span(text).is_some());
+        }
+    }
 }
 
 #[cfg(test)]

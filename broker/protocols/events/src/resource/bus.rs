@@ -10,7 +10,7 @@ use serde_json::Value;
 use utoipa::ToSchema;
 
 use super::field;
-use crate::delivery::parse_duration;
+use crate::delivery::{make_storable, parse_duration};
 use crate::json::convert;
 use crate::template::Template;
 use crate::transform::Transform;
@@ -47,6 +47,16 @@ pub struct BusSpec {
     /// Reads the messages of MQTT, Kafka and NATS clients by their protocols' CloudEvents bindings, with their keys and headers.
     #[serde(default)]
     pub bindings: bool,
+}
+
+impl BusSpec {
+    /// The JSON pointers of its durations.
+    pub const DURATIONS: [&str; 2] = ["/max_age", "/attempts/max_age"];
+
+    /// Gives the durations in a bus's document their stored form.
+    pub fn make_storable(document: &mut Value) {
+        make_storable(document, &Self::DURATIONS);
+    }
 }
 
 /// The limits of the stream of attempts.

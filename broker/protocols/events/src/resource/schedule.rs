@@ -3,7 +3,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use levee_protocol::api::schedule::Schedule as Times;
+use levee_protocol::api::schedule::{Schedule as Times, canonical};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
@@ -37,12 +37,10 @@ impl Schedule {
     pub fn parse(spec: &Value) -> Result<Self, Invalid> {
         let schedule: Self = convert(spec)?;
         let event = schedule.event("id")?;
-        let pattern = schedule.schedule.split_whitespace().collect::<Vec<_>>();
-        let seconds = if pattern.len() == 5 { "0 " } else { "" };
         if schedule.time_zone.as_ref().is_some_and(|zone| !zone.bytes().all(|byte| byte.is_ascii_graphic())) {
             return Err(Invalid::at("time_zone", "expected a name such as Europe/Berlin"));
         }
-        let pattern = format!("{seconds}{}", pattern.join(" "));
+        let pattern = canonical(&schedule.schedule);
         for (key, zone) in [("schedule", None), ("time_zone", schedule.time_zone.as_deref())] {
             Times::parse(&pattern, zone).map_err(|error| Invalid::at(key, error))?;
         }

@@ -10,7 +10,7 @@ use utoipa::{PartialSchema as _, ToSchema};
 
 use super::{field, rotating};
 use crate::Invalid;
-use crate::delivery::{BACKOFF_MAX, Backoff, Policy, parse_duration};
+use crate::delivery::{BACKOFF_MAX, Backoff, Policy, make_storable, parse_duration};
 use crate::filter::Filter;
 use crate::json::convert;
 use crate::signature::Key;
@@ -59,6 +59,11 @@ impl TriggerSpec {
         let spec: Self = convert(document)?;
         spec.auth.iter().try_for_each(Auth::check)?;
         Ok(spec)
+    }
+
+    /// Gives the durations in a trigger's document their stored form.
+    pub fn make_storable(document: &mut Value) {
+        make_storable(document, &["/delivery/backoffDelay", "/delivery/timeout", "/delivery/retryAfterMax"]);
     }
 }
 

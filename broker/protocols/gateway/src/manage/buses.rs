@@ -50,6 +50,7 @@ impl Resource for LiveBus {
         let (Request { gateway, client, catalog, .. }, name) = (request, request.name());
         let existing = catalog.find_bus(client.account(), name);
         let were_separate = existing.is_some_and(|node| node.bus.document.has_separate_attempts);
+        BusSpec::make_storable(&mut spec);
         let only_creates = request.only_creates(&spec);
         let kept = if only_creates { KeptParts::of_entry(&spec) } else { kept };
         if let Some(node) = existing {

@@ -74,6 +74,7 @@ impl Resource for Trigger {
         let (bus, existing) = (&node.bus.value.name, node.triggers.get(name));
         let mut change = Change::begin(request, existing)?.with_author()?;
         request.check_writable(&node.bus.value.rules.stream).await?;
+        TriggerSpec::make_storable(&mut spec);
         secrets::restore(&mut spec, existing.map(|existing| &existing.document.spec))?;
         let own = request.client.privileged();
         let same = change.keep_author(query.keep_author, &spec)?;
