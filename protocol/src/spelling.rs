@@ -4,6 +4,18 @@
 const SIMILARITY_MIN: f64 = 0.6;
 /// Bounds the work for a key that a client sent. No known key is nearly as long.
 const TYPED_BYTES_MAX: usize = 128;
+/// A longer list of keys would hide the error that it follows.
+const LISTED_MAX: usize = 6;
+
+/// The end of an error about an unknown key: the most similar of the known keys, or else all of them if they are few.
+#[must_use]
+pub fn advice(typed: &str, known: &[&str]) -> String {
+    match closest(typed, known.iter().copied()) {
+        Some(meant) => format!("; did you mean {meant:?}?"),
+        None if (1..=LISTED_MAX).contains(&known.len()) => format!("; expected one of {}", known.join(", ")),
+        None => String::new(),
+    }
+}
 
 /// The most similar of the known keys, if any is similar. Case makes no difference.
 pub fn closest<'a>(typed: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {

@@ -71,7 +71,7 @@ def test_the_usual_parameters_of_a_postgres_url_are_accepted(tmp_path, parameter
         ("in.{topic}", "in.{topc}", 4, "unknown field {topc}"),
         ("in.{topic}", "in.>", 4, "wildcards"),
         ("in.{topic}", "'{key}'", 4, "must not start"),
-        ("topics:", "topic:", 7, "unknown field"),
+        ("topics:", "topic:", 7, 'unknown field "topic"; did you mean "topics"?'),
         ("[orders]", "[]", 7, "no topics"),
         ("[orders]", "orders", 7, "sequence"),
         ("PLAIN", "MD5", 9, "the mechanisms are"),

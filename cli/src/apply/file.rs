@@ -7,8 +7,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, anyhow, bail, ensure};
 use levee_events::Invalid;
 use levee_events::json::convert;
-use levee_events::resource::{Bus, EventType, HookSpec, Trigger, TriggerSpec, check_name, secrets};
+use levee_events::resource::{Bus, BusSpec, EventType, HookSpec, Trigger, TriggerSpec, check_name, secrets};
 use levee_gateway::bus_streams;
+use levee_protocol::spelling::advice;
 use serde_json::{Map, Value};
 
 use super::origin::{Origin, Source};
@@ -105,9 +106,9 @@ fn collect(documents: Vec<Described>) -> anyhow::Result<Wanted> {
         for (section, members) in document.members("a document")? {
             ensure!(
                 SECTIONS.contains(&section.as_str()),
-                "{}: unknown section {section:?}; {}",
+                "{}: unknown section {section:?}{}",
                 members.origin,
-                spelling::advice(&section, &SECTIONS)
+                advice(&section, &SECTIONS)
             );
             for (name, member) in members.members(&section)? {
                 add(&mut targets, &section, name, member)?;
@@ -118,7 +119,7 @@ fn collect(documents: Vec<Described>) -> anyhow::Result<Wanted> {
     for (target, Described { mut spec, origin }) in targets {
         refuse_omitted_settings(&spec, &origin)
             .and_then(|()| validate(&target, &mut spec))
-            .map_err(|error| origin.explain(&target, spelling::with_advice(error)))?;
+            .map_err(|error| origin.explain(&target, error))?;
         // Any file may add them to a bus, as it may add a trigger.
         if matches!(target, Target::Bus(_))
             && let Some(limits) = spec.as_object_mut().and_then(|settings| settings.shift_remove("attempts"))

@@ -17,10 +17,11 @@ use levee_protocol::api::{
     parse_request, validate_update,
 };
 use levee_protocol::ids::{ConsumerName, StreamName};
+use levee_protocol::spelling::advice;
 use levee_protocol::topic::BORN_KEY;
 use serde_json::{Map, Value, json};
 
-use super::spelling::{advice, fields};
+use super::spelling::fields;
 use super::{Target, options, units};
 
 /// The settings that are nanoseconds in the API. `backoff` is a list of them.
@@ -108,7 +109,7 @@ fn api_name(target: &Target, key: &str) -> Result<&'static str, Invalid> {
         let children = matches!(target, Target::Stream(_)).then_some("consumers");
         let known: Vec<&str> =
             names.iter().map(|(own, _)| *own).chain([options::KEY]).chain(children).collect();
-        Invalid::at(key, format_args!("unknown setting; {}", advice(key, &known)))
+        Invalid::at(key, format_args!("unknown setting{}", advice(key, &known)))
     })
 }
 
@@ -131,7 +132,7 @@ fn api_value(name: &str, value: &Value) -> Result<Value, Invalid> {
     let member = |(key, value): (&String, &Value)| -> Result<(String, Value), Invalid> {
         let name = known.iter().find(|name| name.eq_ignore_ascii_case(key));
         let name =
-            name.ok_or_else(|| Invalid::at(key, format_args!("unknown setting; {}", advice(key, known))))?;
+            name.ok_or_else(|| Invalid::at(key, format_args!("unknown setting{}", advice(key, known))))?;
         Ok(((*name).to_owned(), api_value(name, value).map_err(|error| error.within(key))?))
     };
     match value {

@@ -1,29 +1,7 @@
-//! Suggests a key for a mistyped one.
+//! The keys that a file may have, from which a mistyped one gets its suggestion.
 
-use levee_events::Invalid;
-use levee_protocol::spelling::closest;
 use serde::de::value::Error;
 use serde::de::{DeserializeOwned, Deserializer, Error as _, Visitor};
-
-/// The end of an error about `typed`: the most similar of the known keys, or else all of them.
-pub(super) fn advice(typed: &str, known: &[&str]) -> String {
-    match closest(typed, known.iter().copied()) {
-        Some(meant) => format!("did you mean {meant:?}?"),
-        None => format!("expected one of {}", known.join(", ")),
-    }
-}
-
-/// Rewrites serde's error about an unknown field, which quotes that field and then the known ones in backticks.
-pub(super) fn with_advice(error: Invalid) -> Invalid {
-    let quoted: Vec<&str> = error.detail.split('`').skip(1).step_by(2).collect();
-    match quoted.split_first().filter(|_| error.detail.starts_with("unknown field")) {
-        Some((typed, known)) => Invalid {
-            pointer: error.pointer.clone(),
-            detail: format!("unknown field; {}", advice(typed, known)),
-        },
-        None => error,
-    }
-}
 
 /// The keys of a struct that derives `Deserialize`.
 pub(super) fn fields<T: DeserializeOwned>() -> &'static [&'static str] {

@@ -1,5 +1,6 @@
 //! Reading JSON that users send.
 
+use levee_protocol::spelling::advice;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use serde_path_to_error::Segment;
@@ -51,12 +52,21 @@ pub(crate) fn not_json(error: serde_json::Error) -> Invalid {
 /// Converts a document. The error names the field.
 pub fn convert<T: DeserializeOwned>(value: &Value) -> Result<T, Invalid> {
     serde_path_to_error::deserialize(value).map_err(|error| {
-        error.path().iter().rev().fold(Invalid::new(error.inner()), |invalid, segment| match segment {
+        error.path().iter().rev().fold(with_advice(error.inner()), |invalid, segment| match segment {
             Segment::Seq { index } => invalid.within(index),
             Segment::Map { key } | Segment::Enum { variant: key } => invalid.within(key),
             Segment::Unknown => invalid,
         })
     })
+}
+
+/// serde's error about an unknown field goes on to list all known ones, in backticks.
+fn with_advice(error: &serde_json::Error) -> Invalid {
+    let text = error.to_string();
+    let parts = text.strip_prefix("unknown field `").and_then(|rest| rest.rsplit_once("`, expected "));
+    let Some((typed, known)) = parts else { return Invalid::new(text) };
+    let known: Vec<&str> = known.split('`').skip(1).step_by(2).collect();
+    Invalid::new(format_args!("unknown field {typed:?}{}", advice(typed, &known)))
 }
 
 #[cfg(test)]

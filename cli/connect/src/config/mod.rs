@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use levee_events::delivery::parse_duration;
+use levee_protocol::spelling::advice;
 use levee_protocol::subject::is_valid_literal;
 use levee_protocol::time::Timestamp;
 use serde::Deserialize;
@@ -91,7 +92,7 @@ impl Config {
     fn parse(text: &str) -> anyhow::Result<Self> {
         // A snippet of the file could show a password.
         let options = serde_saphyr::options! { strict_booleans: true, with_snippet: false };
-        let file: FileSpec = serde_saphyr::from_str_with_options(text, options)?;
+        let file: FileSpec = serde_saphyr::from_str_with_options(text, options).map_err(with_advice)?;
         let http = check_optional(file.http.as_ref(), |address| {
             let port = address.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
             port.map(|_| address.clone()).context("http must be a host and a port, such as 127.0.0.1:8223")
@@ -243,6 +244,16 @@ pub(crate) fn check_optional<T, U>(
     check_value: impl FnOnce(&T) -> anyhow::Result<U>,
 ) -> anyhow::Result<Option<U>> {
     setting.map(|setting| check(setting, check_value)).transpose()
+}
+
+/// The parser's own error about an unknown field lists all known ones.
+fn with_advice(error: serde_saphyr::Error) -> anyhow::Error {
+    match error {
+        serde_saphyr::Error::SerdeUnknownField { field, expected, location, .. } => {
+            anyhow!("line {}: unknown field {field:?}{}", location.line(), advice(&field, &expected))
+        }
+        other => other.into(),
+    }
 }
 
 pub(crate) fn duration(
