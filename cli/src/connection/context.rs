@@ -42,17 +42,19 @@ impl Context {
 
     /// The context of this name, or in this `.json` file.
     pub(super) fn named(name: &str) -> anyhow::Result<Self> {
-        let path = if name.ends_with(".json") && Path::new(name).is_file() {
-            PathBuf::from(name)
-        } else {
-            ensure!(
-                !name.contains("..") && !name.contains('/'),
-                "{name:?} is neither a context name nor a .json file"
-            );
-            let dir = directory().context("contexts need HOME or XDG_CONFIG_HOME")?;
-            dir.join("context").join(format!("{name}.json"))
+        let (is_file_name, is_name) = (name.ends_with(".json"), !name.contains("..") && !name.contains('/'));
+        ensure!(is_file_name || is_name, "{name:?} is neither a context name nor a .json file");
+        let stored = directory().filter(|_| is_name).map(|dir| dir.join(format!("context/{name}.json")));
+        // The name of a stored context may end with `.json` too.
+        let stored = stored.filter(|stored| !is_file_name || (stored.exists() && !Path::new(name).is_file()));
+        let path = match stored {
+            None if is_file_name => PathBuf::from(name),
+            stored => stored.context("contexts need HOME or XDG_CONFIG_HOME")?,
         };
         let text = match std::fs::read(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound && is_file_name => {
+                bail!("the context file {} does not exist", std::path::absolute(&path)?.display())
+            }
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 bail!("unknown context {name:?}: there is no {}", path.display())
             }
