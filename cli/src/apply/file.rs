@@ -14,10 +14,10 @@ use serde_json::{Map, Value};
 
 use super::origin::{Origin, Source};
 use super::schedule::Schedule;
-use super::{Target, jetstream, knative, options, secret, spelling, units};
+use super::{Target, jetstream, knative, nats_json, options, secret, spelling, units};
 
 const FILE_BYTES_MAX: u64 = 16 << 20;
-const SECTIONS: [&str; 5] = ["streams", "buckets", "object_stores", "buses", "hooks"];
+pub(super) const SECTIONS: [&str; 5] = ["streams", "buckets", "object_stores", "buses", "hooks"];
 
 /// A document or a part of one, and where it is written.
 #[derive(Clone, Debug)]
@@ -103,6 +103,10 @@ fn collect(documents: Vec<Described>) -> anyhow::Result<Wanted> {
         documents.into_iter().partition(|document| document.spec.get("kind").is_some());
     let mut targets = knative::translate(manifests)?;
     for document in own {
+        if let Some(target) = nats_json::translate(&document)? {
+            targets.push(target);
+            continue;
+        }
         for (section, members) in document.members("a document")? {
             ensure!(
                 SECTIONS.contains(&section.as_str()),
@@ -255,20 +259,16 @@ fn validate(target: &Target, spec: &mut Value) -> Result<(), Invalid> {
         }
         Target::Bus(name) => {
             check_name(name)?;
-            units::nanoseconds(&spec["max_age"]).map_err(|error| error.within("max_age"))?;
-            let bus = convert(spec).map_err(|mut error| {
-                if error.detail.starts_with("unknown field") {
-                    error.detail += ", `triggers`, `types`, `schedules`";
-                }
-                error
-            });
-            Bus::new(name, bus?).map(drop)
+            check_bus_keys(spec)?;
+            convert_bus_limits(spec)?;
+            Bus::new(name, convert(spec)?).map(drop)
         }
         Target::Type { name, .. } => {
             EventType::check_name(name).and_then(|()| EventType::new(convert(spec)?).map(drop))
         }
         Target::Trigger { bus, name } => {
             [bus, name].into_iter().try_for_each(|name| check_name(name))?;
+            TriggerSpec::make_storable(spec);
             let trigger =
                 Trigger::new(TriggerSpec::parse(spec)?).and_then(|trigger| trigger.check_filter_size());
             trigger.or_else(|error| {
@@ -284,6 +284,30 @@ fn validate(target: &Target, spec: &mut Value) -> Result<(), Invalid> {
             .try_for_each(|name| check_name(name))
             .and_then(|()| Schedule::parse(spec).map(drop)),
     }
+}
+
+/// In a file, a bus also has the keys of its children.
+fn check_bus_keys(spec: &Value) -> Result<(), Invalid> {
+    let known = [spelling::fields::<BusSpec>(), &["triggers", "types", "schedules"]].concat();
+    let mut keys = spec.as_object().into_iter().flat_map(Map::keys);
+    keys.find(|key| !known.contains(&key.as_str())).map_or(Ok(()), |key| {
+        Err(Invalid::at(key, format_args!("unknown field {key:?}{}", advice(key, &known))))
+    })
+}
+
+/// Lets a bus's limits be written as those of a stream are, and gives them the form in which the server stores them.
+fn convert_bus_limits(spec: &mut Value) -> Result<(), Invalid> {
+    for pointer in BusSpec::DURATIONS {
+        if let Some(age) = spec.pointer_mut(pointer).filter(|age| units::is_no_limit(age) || **age == 0) {
+            *age = "0s".into();
+        }
+    }
+    units::nanoseconds(&spec["max_age"]).map_err(|error| error.within("max_age"))?;
+    if let Some(size) = spec.pointer_mut("/attempts/max_bytes") {
+        *size = units::bytes(size).map_err(|error| error.within("max_bytes").within("attempts"))?;
+    }
+    BusSpec::make_storable(spec);
+    Ok(())
 }
 
 /// A bus is applied after its own stream, and would overwrite these settings of the stream.

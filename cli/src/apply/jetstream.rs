@@ -25,7 +25,7 @@ use super::spelling::fields;
 use super::{Target, options, units};
 
 /// The settings that are nanoseconds in the API. `backoff` is a list of them.
-const DURATIONS: [&str; 9] = [
+pub(super) const DURATIONS: [&str; 9] = [
     "max_age",
     "duplicate_window",
     "subject_delete_marker_ttl",
@@ -36,6 +36,8 @@ const DURATIONS: [&str; 9] = [
     "max_expires",
     "priority_timeout",
 ];
+/// Those that are limits, which 0 turns off.
+const TIME_LIMITS: [&str; 3] = ["max_age", "inactive_threshold", "max_expires"];
 const SIZES: [&str; 2] = ["max_bytes", "max_msg_size"];
 /// The settings that take one of a few words.
 const CHOICES: [(&str, &[&str]); 9] = [
@@ -115,6 +117,7 @@ fn api_name(target: &Target, key: &str) -> Result<&'static str, Invalid> {
 
 fn api_value(name: &str, value: &Value) -> Result<Value, Invalid> {
     let known = match name {
+        _ if TIME_LIMITS.contains(&name) && units::is_no_limit(value) => return Ok(0.into()),
         _ if DURATIONS.contains(&name) => return units::nanoseconds(value),
         _ if SIZES.contains(&name) => return units::bytes(value),
         "metadata" => return metadata(value),
@@ -348,7 +351,7 @@ pub(super) fn shown(target: &Target, config: &Value) -> Value {
     for (key, value) in config.as_object().into_iter().flatten() {
         let mut value = value.clone();
         if let Some(metadata) = value.as_object_mut().filter(|_| key == "metadata") {
-            metadata.retain(|name, _| !name.starts_with("_nats.") && name != BORN_KEY && name != MISSING_KEY);
+            metadata.retain(|name, _| !is_set_by_server(name));
         }
         if let Some(threshold) = value.get_mut("inactive_threshold").filter(|_| key == "consumer_limits") {
             *threshold = units::duration_text(threshold);
@@ -366,6 +369,11 @@ pub(super) fn shown(target: &Target, config: &Value) -> Value {
         settings.extend(name.map(|name| (name.to_owned(), value)));
     }
     settings.into()
+}
+
+/// Whether a key of the metadata describes one server or cluster, and so belongs in no file.
+pub(super) fn is_set_by_server(key: &str) -> bool {
+    key.starts_with("_nats.") || key == BORN_KEY || key == MISSING_KEY
 }
 
 fn is_default(target: &Target, config: &Value, key: &str, value: &Value) -> bool {

@@ -7,6 +7,7 @@ mod file;
 pub(crate) mod gateway;
 mod jetstream;
 mod knative;
+mod nats_json;
 mod options;
 mod origin;
 mod plan;

@@ -2,18 +2,25 @@
 
 use levee_events::Invalid;
 use levee_events::delivery::parse_duration;
-use levee_protocol::api::duration_text::format_duration;
+use levee_protocol::api::duration_text::{format_duration, has_digit_group, parse_span};
 use levee_protocol::api::size_text::parse_size;
 use levee_protocol::time::Nanos;
 use serde_json::Value;
 
 const SECOND: Nanos = Nanos::from_secs(1);
 
+/// Whether a limit is -1, as a number or as the text that a template leaves.
+pub(super) fn is_no_limit(value: &Value) -> bool {
+    *value == -1 || *value == "-1"
+}
+
 /// A duration, or a list of them, as the API has it.
 pub(super) fn nanoseconds(value: &Value) -> Result<Value, Invalid> {
     match value {
+        _ if is_no_limit(value) => Err(Invalid::new("it can not be unlimited; write a duration such as 30s")),
         Value::String(text) => {
-            refuse_digit_groups(text, &[','])?;
+            // `1.500s` is how durations are printed, but `1.000d` may be a thousand days.
+            refuse_digit_groups(text, if parse_span(text).is_some() { &[','] } else { &[',', '.'] })?;
             Ok(i64::try_from(parse_duration(text)?.as_nanos()).unwrap_or(i64::MAX).into())
         }
         Value::Array(list) => list
@@ -41,6 +48,9 @@ pub(super) fn duration_text(value: &Value) -> Value {
 
 /// A size in bytes.
 pub(super) fn bytes(value: &Value) -> Result<Value, Invalid> {
+    if is_no_limit(value) {
+        return Ok((-1).into());
+    }
     let Value::String(text) = value else { return Ok(value.clone()) };
     refuse_digit_groups(text, &[',', '.'])?;
     let size = parse_size(text.trim());
@@ -49,8 +59,7 @@ pub(super) fn bytes(value: &Value) -> Result<Value, Invalid> {
 
 /// `1,500` is one and a half in some countries, and a thousand times as much in others.
 fn refuse_digit_groups(text: &str, separators: &[char]) -> Result<(), Invalid> {
-    let is_group = |rest: &str| rest.bytes().take_while(u8::is_ascii_digit).count() == 3;
-    if text.split(separators).skip(1).any(is_group) {
+    if has_digit_group(text, separators) {
         return Err(Invalid::new(format_args!(
             "{text:?} is ambiguous: leave out a thousands separator, or use a smaller unit instead of a fraction"
         )));
@@ -70,8 +79,15 @@ mod tests {
             nanoseconds(&json!([0, 5_000_000_000_i64, "1.5s"])),
             Ok(json!([0, 5_000_000_000_i64, 1_500_000_000]))
         );
-        for value in [json!(604_800_000), json!(30), json!(1.5), json!(-1), json!(["1s", 5]), json!("1,500s")]
-        {
+        for value in [
+            json!(604_800_000),
+            json!(30),
+            json!(1.5),
+            json!(-2),
+            json!(["1s", 5]),
+            json!("1,500s"),
+            json!("1.000d"),
+        ] {
             assert!(nanoseconds(&value).unwrap_err().detail.contains("ambiguous"), "{value}");
         }
     }

@@ -144,7 +144,7 @@ impl Plan<'_> {
         Ok(new)
     }
 
-    /// The settings of a consumer before and after. Its stream has been planned.
+    /// The settings of a consumer before and after. Its stream exists, or has been planned.
     pub(super) async fn consumer(
         &mut self,
         target: &Target,
@@ -152,6 +152,7 @@ impl Plan<'_> {
         name: &str,
         spec: &Value,
     ) -> anyhow::Result<(Option<Value>, Value)> {
+        self.config_of(stream_name).await?;
         self.list_consumers(stream_name).await;
         let stream = self
             .streams
