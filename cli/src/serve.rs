@@ -218,8 +218,9 @@ async fn run_node(
             requester = reload_socket.requested() => {
                 tracing::info!("Reloading the configuration for `levee reload`");
                 let outcome = match reload(&node, &mut files, &mut environment, logging, read) {
-                    Ok(()) => {
-                        Outcome::Reloaded { variables: environment.used.clone(), warnings: node.missing_accounts() }
+                    Ok(mut warnings) => {
+                        warnings.extend(node.missing_accounts());
+                        Outcome::Reloaded { variables: environment.used.clone(), warnings }
                     }
                     Err(cause) => Outcome::Failed { cause },
                 };
@@ -228,7 +229,7 @@ async fn run_node(
             }
             request = node.reload_requested() => {
                 tracing::info!("Reloading the configuration on a system request");
-                request.respond(reload(&node, &mut files, &mut environment, logging, read));
+                request.respond(reload(&node, &mut files, &mut environment, logging, read).map(drop));
             }
             _ = reopen.recv() => {
                 trapped("user defined signal 1");
@@ -243,27 +244,30 @@ async fn run_node(
     done
 }
 
-/// Reloads the configuration, and reports the outcome to the log, the list of problems and systemd.
+/// Reloads the configuration, and reports the outcome to the log, the list of problems and systemd. Returns the file's warnings.
 fn reload(
     node: &Node,
     files: &mut Files,
     environment: &mut Environment,
     logging: &Logging,
     read: &Read,
-) -> Result<(), String> {
+) -> Result<Vec<String>, String> {
     let used = UsedVariables::default();
     let outcome = systemd::reloading(|| apply(node, files, logging, read(&used)?));
-    let error = outcome.err().map(|error| format!("{error:#}"));
-    node.configuration_problems().set_reload_error(error.as_deref());
-    let Some(error) = error else {
-        environment.used = used.0.into_inner();
-        report_variables(node, environment);
-        return Ok(());
-    };
-    for problem in error.lines() {
-        tracing::error!("Failed to reload server configuration: {problem}");
+    let outcome = outcome.map_err(|error| format!("{error:#}"));
+    node.configuration_problems().set_reload_error(outcome.as_ref().err().map(String::as_str));
+    match &outcome {
+        Ok(_) => {
+            environment.used = used.0.into_inner();
+            report_variables(node, environment);
+        }
+        Err(error) => {
+            for problem in error.lines() {
+                tracing::error!("Failed to reload server configuration: {problem}");
+            }
+        }
     }
-    Err(error)
+    outcome
 }
 
 fn report_variables(node: &Node, environment: &Environment) {
@@ -271,7 +275,12 @@ fn report_variables(node: &Node, environment: &Environment) {
 }
 
 /// Nothing changes if the configuration changes a setting that is not reloadable.
-fn apply(node: &Node, files: &mut Files, logging: &Logging, mut config: Config) -> anyhow::Result<()> {
+fn apply(
+    node: &Node,
+    files: &mut Files,
+    logging: &Logging,
+    mut config: Config,
+) -> anyhow::Result<Vec<String>> {
     if config.file.is_none() {
         bail!("can only reload config when a file is provided using -c or --config");
     }
@@ -280,13 +289,14 @@ fn apply(node: &Node, files: &mut Files, logging: &Logging, mut config: Config) 
     let reload = node.reload(config)?;
     let config = reload.config();
     logging.change(&config.log)?;
-    for remark in config.warnings.iter().chain(&config.notes).chain(&config.open_ports()) {
+    let warnings: Vec<String> = config.warnings.iter().chain(&config.notes).cloned().collect();
+    for remark in warnings.iter().chain(&config.open_ports()) {
         tracing::warn!("{remark}");
     }
     reload.apply();
     *files = reloaded_files;
     files.enforce();
-    Ok(())
+    Ok(warnings)
 }
 
 /// Waits for the end of lame duck mode, or for SIGINT. SIGTERM is ignored: systemd and the kubelet send it as
