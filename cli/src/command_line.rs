@@ -7,27 +7,7 @@ use clap::{Args as _, Command, CommandFactory as _};
 use crate::Arguments;
 use crate::connection::Connection;
 
-const OF_NATS: &[&str] = &[
-    "account",
-    "bench",
-    "consumer",
-    "context",
-    "events",
-    "kv",
-    "object",
-    "pub",
-    "publish",
-    "reply",
-    "req",
-    "request",
-    "rtt",
-    "stream",
-    "sub",
-    "subscribe",
-];
-const OF_NATS_SERVER: &[&str] = &["check", "info", "list", "ls", "ping", "report", "request"];
-
-/// Moves connection flags from before the name of a command to after it. The first word is the program.
+/// Moves connection flags and `--json` from before the name of a command to after it. The first word is the program.
 ///
 /// The server has `--user` and others too, so a line without a command stays as it is.
 pub(crate) fn with_command_first(words: Vec<OsString>) -> Vec<OsString> {
@@ -65,20 +45,6 @@ fn flag_words(connection: &Command, word: &str) -> Option<usize> {
         connection.get_arguments().find(|flag| flag.get_long() == Some(long))?.get_action().takes_values()
     };
     Some(1 + usize::from(takes_value && name == word))
-}
-
-/// The advice for an unknown command, if `nats` has it. It repeats no argument, which could be a secret.
-pub(crate) fn advice(words: &[OsString]) -> Option<String> {
-    let word = |at: usize| words.get(at)?.to_str();
-    let command = match (word(1)?, word(2)) {
-        ("server", Some(second)) if OF_NATS_SERVER.contains(&second) => format!("server {second}"),
-        (first, _) if OF_NATS.contains(&first) => first.to_owned(),
-        _ => return None,
-    };
-    Some(format!(
-        "levee has no command `{command}`. Run `nats {command}` with the same arguments.\n\
-         The `nats` CLI works with Levee: https://github.com/nats-io/natscli"
-    ))
 }
 
 #[cfg(test)]

@@ -2,12 +2,12 @@
 
 use std::ffi::OsString;
 
-use clap::error::ErrorKind;
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, Command, CommandFactory as _, FromArgMatches as _};
 use textwrap::{Options, WordSplitter};
 
 use crate::table::print;
-use crate::{Arguments, command_line, connection};
+use crate::{Arguments, connection, hints};
 
 const COLUMNS_DEFAULT: usize = 80;
 const COLUMNS_MIN: usize = 60;
@@ -127,9 +127,11 @@ pub(crate) fn parse(words: &[OsString]) -> Arguments {
         match error.kind() {
             ErrorKind::DisplayHelp => print(&wrap(&error.to_string())),
             ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => eprint!("{}", wrap(&error.to_string())),
-            ErrorKind::InvalidSubcommand => match command_line::advice(words) {
-                Some(advice) => eprintln!("{advice}"),
-                None => error.exit(),
+            ErrorKind::InvalidSubcommand => match error.get(ContextKind::InvalidSubcommand) {
+                Some(ContextValue::String(unknown)) => {
+                    eprint!("{}", wrap(&hints::for_unknown_command(&command(), words, unknown)));
+                }
+                _ => error.exit(),
             },
             _ => error.exit(),
         }

@@ -18,6 +18,7 @@ mod dev;
 mod erase;
 mod exit;
 mod help;
+mod hints;
 mod init;
 mod lanes;
 mod log_file;
