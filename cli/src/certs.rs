@@ -19,6 +19,7 @@ use anyhow::ensure;
 pub(crate) use self::directory::{Directory, Existing, write};
 pub(crate) use self::names::{Subject, hosts_in};
 pub(crate) use self::snippet::{quoted, tls_block};
+use crate::exit::OrInvalid as _;
 
 /// The validity of a server certificate unless `--days` is given.
 pub(crate) const DEFAULT_DAYS: u16 = 730;
@@ -64,7 +65,7 @@ impl Certs {
 
     fn write(&self) -> anyhow::Result<()> {
         let directory = Directory::new(&self.dir)?;
-        let subjects = self.subjects(&directory)?;
+        let subjects = self.subjects(&directory).or_invalid()?;
         let existing = if self.force { Existing::Replace } else { Existing::Refuse };
         let issued = directory.issue(&subjects, self.days, existing)?;
         print!("{}", snippet::report(&directory, &subjects, &issued));

@@ -17,8 +17,9 @@ use levee_config::{Config, Disk, Flags, Source};
 use serde::Serialize;
 
 use crate::config::links;
+use crate::exit::{Exit, OrInvalid as _};
 use crate::table::{self, print};
-use crate::{EXIT_PROBLEMS, tuning};
+use crate::tuning;
 
 /// Test a configuration, its certificates and ports, the file limit, the clock, the disk and the object store before the first start.
 ///
@@ -83,7 +84,14 @@ impl Check {
     }
 
     async fn report(&self) -> anyhow::Result<ExitCode> {
-        let checks = self.findings().await;
+        let file = self.config.iter().map(|path| format!("--config={path}"));
+        let flags =
+            Flags::parse(file.chain(self.flags.iter().cloned())).map_err(anyhow::Error::new).or_invalid()?;
+        if let Some(path) = &self.config {
+            Exit::Invalid
+                .ensure(!matches!(std::fs::exists(path), Ok(false)), format!("{path} does not exist"))?;
+        }
+        let checks = Self::findings(&flags).await;
         let result = checks.iter().map(|finding| finding.result).max().unwrap_or(Verdict::Ok);
         if self.json {
             print(&format!("{}\n", serde_json::to_string_pretty(&Document { result, checks })?));
@@ -93,15 +101,15 @@ impl Check {
             };
             print(&table::render(["CHECK", "RESULT", "DETAIL"], checks.into_iter().map(row)));
         }
-        Ok(if result == Verdict::Failed { EXIT_PROBLEMS.into() } else { ExitCode::SUCCESS })
+        Ok(Exit::problem_if(result == Verdict::Failed))
     }
 
-    async fn findings(&self) -> Vec<Finding> {
-        let file = self.config.iter().map(|path| format!("--config={path}"));
-        let flags = Flags::parse(file.chain(self.flags.iter().cloned()));
-        let config = match flags.and_then(|flags| {
-            crate::protocols::all().load_config(Config::levee_defaults(), &flags, &links::Explained(&Disk))
-        }) {
+    async fn findings(flags: &Flags) -> Vec<Finding> {
+        let config = match crate::protocols::all().load_config(
+            Config::levee_defaults(),
+            flags,
+            &links::Explained(&Disk),
+        ) {
             Ok(config) => config,
             // The other checks need the configuration.
             Err(error) => {

@@ -1,4 +1,4 @@
-//! The habits of users of the `nats` CLI: connection flags before the command, and commands that only `nats` has.
+//! The habits of users of the `nats` CLI: connection flags and `--json` may come before the command.
 
 use std::ffi::OsString;
 
@@ -37,8 +37,11 @@ pub(crate) fn with_command_first(words: Vec<OsString>) -> Vec<OsString> {
     words[..1].iter().chain(names).chain(flags).chain(&words[at..]).cloned().collect()
 }
 
-/// The number of words in the connection flag that begins with this one.
+/// The number of words in the movable flag that begins with this one.
 fn flag_words(connection: &Command, word: &str) -> Option<usize> {
+    if word == "--json" {
+        return Some(1);
+    }
     let name = word.split('=').next()?;
     let takes_value = matches!(name, "-s" | "--account") || {
         let long = name.strip_prefix("--")?;
@@ -59,6 +62,7 @@ mod tests {
     fn connection_flags_move_behind_the_whole_name_of_the_command() {
         for (typed, meant) in [
             ("levee --context status status --json", "levee status --context status --json"),
+            ("levee --json site -s u status", "levee site status --json -s u"),
             ("levee -s=u --no-context status", "levee status -s=u --no-context"),
             ("levee --account A option -s u set -- S a=b", "levee option set --account A -s u -- S a=b"),
         ] {

@@ -21,6 +21,7 @@ use std::process::ExitCode;
 use self::directory::{ACCOUNTS, ClusterDir};
 use self::password::Storage;
 use crate::certs::names::Server;
+use crate::exit::OrInvalid as _;
 use crate::progress::confirm;
 use crate::table::print;
 use crate::{certs, init};
@@ -43,7 +44,11 @@ enum Command {
     /// Test the files of all servers before you copy them.
     ///
     /// It changes nothing. Exits with 3 if a check fails. `levee check` on a server also tests its ports, clock and disk.
-    Check,
+    Check {
+        /// Print JSON.
+        #[arg(long)]
+        json: bool,
+    },
     /// Add an account with JetStream and one user.
     AddAccount {
         #[arg(value_name = "ACCOUNT", value_parser = accounts::name)]
@@ -125,19 +130,19 @@ impl Config {
     }
 
     fn execute(&self) -> anyhow::Result<ExitCode> {
-        let dir = &mut ClusterDir::open(&self.dir)?;
+        let dir = &mut ClusterDir::open(&self.dir).or_invalid()?;
         let conversion = if dir.unlinked().is_empty() {
             String::new()
         } else {
             let common = dir.accounts_file();
             format!("Each server's {ACCOUNTS} is now a link to {}.\n{}.\n\n", common.display(), links::ADVICE)
         };
-        if !matches!(self.command, Command::Check) {
+        if !matches!(self.command, Command::Check { .. }) {
             dir.unify_accounts()?;
             contexts::relink(dir)?;
         }
         let change = match &self.command {
-            Command::Check => return Ok(check::run(dir)),
+            Command::Check { json } => return check::run(dir, *json),
             Command::Relink => {
                 dir.save()?;
                 print(&format!("{conversion}The paths in {} are up to date.\n", dir.root().display()));

@@ -11,6 +11,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::connection::Connection;
 use crate::connection::raw::{RawClient, RawMessage};
+use crate::exit::OrInvalid as _;
 use crate::logging::Logging;
 
 #[derive(Debug, clap::Args)]
@@ -39,17 +40,11 @@ pub(crate) struct Connect {
 
 impl Connect {
     pub(crate) fn run(self) -> ExitCode {
-        match self.run_until_stopped() {
-            Ok(()) => ExitCode::SUCCESS,
-            Err(error) => {
-                eprintln!("levee connect: {}", crate::describe(&error));
-                ExitCode::FAILURE
-            }
-        }
+        self.run_until_stopped().map_or_else(|error| crate::fail("connect", &error), |()| ExitCode::SUCCESS)
     }
 
     fn run_until_stopped(self) -> anyhow::Result<()> {
-        let mut config = Config::read(&self.config)?;
+        let mut config = Config::read(&self.config).or_invalid()?;
         if self.check {
             println!("{} is valid: {}", self.config.display(), config.names().collect::<Vec<_>>().join(", "));
             return Ok(());

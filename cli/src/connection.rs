@@ -23,6 +23,7 @@ use levee_protocol::ids::AccountName;
 pub(crate) use self::account::AccountConnection;
 use self::context::Context;
 use self::diagnosis::connect_with;
+use crate::exit::OrInvalid as _;
 
 pub(crate) const HEADING: &str = "Connection";
 const DEFAULT_SERVER: &str = "nats://127.0.0.1:4222";
@@ -102,6 +103,7 @@ impl Connection {
         servers
             .collect::<Result<_, _>>()
             .context("the servers to connect to must be URLs such as nats://host:4222")
+            .or_invalid()
     }
 
     /// Connects to any of `servers`, with the credentials in the flags or the context.
@@ -157,23 +159,25 @@ impl Connection {
             None if self.no_context => Ok(Context::default()),
             None => Context::selected(),
         }
+        .or_invalid()
     }
 
     pub(crate) async fn options(&self) -> anyhow::Result<ConnectOptions> {
         let context = self.load_context()?;
-        let (token, identity) = self.credentials(&context)?;
+        let (token, identity) = self.credentials(&context).or_invalid()?;
         let mut options = match identity {
             Identity::Anonymous => ConnectOptions::new(),
             Identity::Password { user, password } => ConnectOptions::with_user_and_password(user, password),
             Identity::Credentials(path) => ConnectOptions::with_credentials_file(&path)
                 .await
-                .with_context(|| format!("credentials file {}", path.display()))?,
-            Identity::NKey(path) => ConnectOptions::with_nkey(seed_in(&path)?),
+                .with_context(|| format!("credentials file {}", path.display()))
+                .or_invalid()?,
+            Identity::NKey(path) => ConnectOptions::with_nkey(seed_in(&path).or_invalid()?),
         };
         if let Some(token) = token {
             options = options.token(token);
         }
-        let tls = self.tls(&context)?;
+        let tls = self.tls(&context).or_invalid()?;
         if let Some(authorities) = tls.authorities {
             options = options.add_root_certificates(authorities);
             // async-nats verifies a discovered address by the host name in the URL. Without one, it would not fail over.

@@ -17,6 +17,7 @@ use self::receipt::{Erased, Receipt, Site, Stage, describe_plan, uncaptured};
 use crate::EXIT_PROBLEMS;
 use crate::api_error::explain_unavailable;
 use crate::connection::{Connection, duration};
+use crate::exit::OrInvalid as _;
 use crate::progress::{confirm, show_plan};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -69,8 +70,13 @@ impl Erase {
     }
 
     async fn erase(&self) -> anyhow::Result<ExitCode> {
-        StreamName::parse(&self.stream).with_context(|| format!("stream name {:?}", self.stream))?;
-        Selection::of_subject(&self.subject).check().map_err(|error| anyhow::anyhow!(error.description))?;
+        StreamName::parse(&self.stream)
+            .with_context(|| format!("stream name {:?}", self.stream))
+            .or_invalid()?;
+        Selection::of_subject(&self.subject)
+            .check()
+            .map_err(|error| anyhow::anyhow!(error.description))
+            .or_invalid()?;
         let client = self.connection.client("levee erase").await?;
         let account = self.account(&client).await?;
         let request = PlanRequest { subject: self.subject.clone(), dead_letters: self.dead_letters.clone() };
@@ -115,7 +121,7 @@ impl Erase {
 
     async fn account(&self, client: &Client) -> anyhow::Result<String> {
         if let Some(account) = &self.account {
-            AccountName::parse(account).with_context(|| format!("account name {account:?}"))?;
+            AccountName::parse(account).with_context(|| format!("account name {account:?}")).or_invalid()?;
             return Ok(account.clone());
         }
         let accounts = client.call(call::backup_accounts()).await.map_err(|error| {

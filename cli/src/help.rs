@@ -7,7 +7,7 @@ use clap::{Arg, Command, CommandFactory as _, FromArgMatches as _};
 use textwrap::{Options, WordSplitter};
 
 use crate::table::print;
-use crate::{Arguments, connection, hints};
+use crate::{Arguments, connection, exit, hints};
 
 const COLUMNS_DEFAULT: usize = 80;
 const COLUMNS_MIN: usize = 60;
@@ -149,10 +149,11 @@ pub(crate) fn command() -> Command {
     );
     command
         .help_template(template)
-        .after_help(
-            "Examples:\n  levee dev\n  levee serve -c nats.conf\n  levee help apply\n\n\
+        .after_help(format!(
+            "{}\n\nExamples:\n  levee dev\n  levee serve -c nats.conf\n  levee help apply\n\n\
              The manual starts at /usr/share/doc/levee/README.md. The tarball has it in share/doc/levee, and the source in deploy/docs.",
-        )
+            exit::HELP
+        ))
         .mut_subcommands(|command| complete(command, "levee"))
 }
 

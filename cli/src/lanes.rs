@@ -10,7 +10,7 @@ use levee_protocol::time::Timestamp;
 use levee_runtime::clock::Clock;
 
 use crate::connection::AccountConnection;
-use crate::table::{NONE, count, duration, print, render};
+use crate::table::{NONE, count, duration, print, print_json, render};
 
 /// Show the keys with the largest backlogs in a consumer, and why it waits.
 ///
@@ -21,6 +21,9 @@ pub(crate) struct Lanes {
     stream: String,
     /// The consumer. That of a trigger is named trigger:BUS:NAME.
     consumer: String,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
     #[command(flatten)]
     connection: AccountConnection,
 }
@@ -35,6 +38,9 @@ impl Lanes {
         let report = client.call(call::consumer_lanes(&self.stream, &self.consumer)).await;
         let report =
             report.with_context(|| format!("consumer {} of stream {}", self.consumer, self.stream))?;
+        if self.json {
+            return Ok(print_json(&report)?);
+        }
         print(&describe(&report, Clock::system().now()));
         Ok(())
     }

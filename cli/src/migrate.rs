@@ -41,7 +41,6 @@ mod verify;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::ensure;
 use levee_protocol::ids::StreamName;
 
 use self::migration::Migration;
@@ -50,6 +49,7 @@ use self::report::{Report, State};
 use self::side::Side;
 use self::source::Source;
 use crate::connection::{AccountConnection, Connection, duration};
+use crate::exit::Exit;
 use crate::progress::confirm;
 
 const SOURCE: &str = "Source";
@@ -183,7 +183,8 @@ impl SourceFlags {
 
 /// The remedy of a failure to connect names the usual flags, which here are those of the target.
 fn with_source_flags(error: &anyhow::Error) -> anyhow::Error {
-    anyhow::Error::msg(crate::describe(error).replace(" --", " --from-").replace("--from-server", "--from"))
+    let text = crate::describe(error).replace(" --", " --from-").replace("--from-server", "--from");
+    Exit::of(error).error(anyhow::Error::msg(text))
 }
 
 /// What all parts of a migration from nats-server share.
@@ -224,10 +225,10 @@ impl Migrate {
             #[cfg(not(feature = "connect"))]
             anyhow::bail!("this build has no Kafka client; build it with the feature `connect`");
         }
-        ensure!(
+        Exit::Invalid.ensure(
             self.topics.is_empty() && self.source.from_property.is_empty(),
-            "--topic and --from-property need a source like {KAFKA_SCHEME}HOST:PORT"
-        );
+            format!("--topic and --from-property need a source like {KAFKA_SCHEME}HOST:PORT"),
+        )?;
         let source = Side::connect("source", self.source.connection(self.target.timeout)).await;
         let source = source.map_err(|error| with_source_flags(&error))?;
         let target = Side::connect("target", Connection::clone(&self.target)).await?;

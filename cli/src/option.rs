@@ -5,9 +5,10 @@ mod list;
 use std::fmt;
 use std::process::ExitCode;
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use levee_client::{Client, require_floor};
 use levee_protocol::api::consumer_policy::DEFAULT_DEAD_LETTER;
+use levee_protocol::api::duration_text::{parse_duration, storable};
 use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::kept_options::{self, Metadata, keeps};
 use levee_protocol::api::options::{
@@ -15,6 +16,7 @@ use levee_protocol::api::options::{
 };
 use levee_protocol::api::site::{SYNC_SITE_KEY, StatusRequest};
 use levee_protocol::api::stream_metadata::is_topic_config;
+use levee_protocol::api::tiering::LocalRetention;
 use levee_protocol::api::{StreamConfig, call, leader_tags};
 use levee_protocol::ids::{ConsumerName, StreamName};
 use levee_protocol::topic::{PARTITIONS_KEY, configs};
@@ -22,8 +24,9 @@ use serde_json::{Value, json};
 
 use crate::apply;
 use crate::connection::AccountConnection;
+use crate::exit::{Exit, OrInvalid as _};
 use crate::progress::confirm;
-use crate::table::{print, printable};
+use crate::table::{print, print_json, printable};
 
 /// Show or change Levee's options of a stream or a consumer: list, set, unset.
 #[derive(Debug, clap::Subcommand)]
@@ -39,9 +42,8 @@ pub(crate) enum Options {
         /// Such as sync_site=west. `levee option list` shows the names.
         #[arg(required = true, value_name = "NAME=VALUE")]
         options: Vec<String>,
-        /// Show what would change, or why the server would refuse it. Change nothing.
-        #[arg(long)]
-        dry_run: bool,
+        #[command(flatten)]
+        mode: Mode,
         /// Do not ask before partitions are added or compaction is turned on.
         #[arg(short, long)]
         yes: bool,
@@ -53,9 +55,8 @@ pub(crate) enum Options {
         /// Such as sync_site.
         #[arg(required = true, value_name = "NAME")]
         names: Vec<String>,
-        /// Show what would change, or why the server would refuse it. Change nothing.
-        #[arg(long)]
-        dry_run: bool,
+        #[command(flatten)]
+        mode: Mode,
     },
 }
 
@@ -63,20 +64,29 @@ impl Options {
     pub(crate) fn run(self) -> ExitCode {
         match self {
             Self::List(list) => crate::run("option list", list.run()),
-            Self::Set { owner, options, dry_run, yes } => {
-                crate::run("option set", set(&owner, &options, Mode { dry_run, yes }))
+            Self::Set { owner, options, mode, yes } => {
+                crate::run("option set", set(&owner, &options, mode, yes))
             }
-            Self::Unset { owner, names, dry_run } => {
-                crate::run("option unset", unset(&owner, &names, Mode { dry_run, yes: true }))
-            }
+            Self::Unset { owner, names, mode } => crate::run("option unset", unset(&owner, &names, mode)),
         }
     }
 }
 
-#[derive(Clone, Copy)]
-struct Mode {
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub(crate) struct Mode {
+    /// Show what would change, or exit with 3 and the reason if the server would refuse it. Change nothing.
+    #[arg(long)]
     dry_run: bool,
-    yes: bool,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+impl Mode {
+    /// A dry run that predicts a refusal has done its job.
+    const fn refusal(self) -> Exit {
+        if self.dry_run { Exit::Problem } else { Exit::Failed }
+    }
 }
 
 // What has the options. A doc comment would replace the descriptions of the commands.
@@ -97,9 +107,11 @@ impl Owner {
     }
 
     async fn connect(&self) -> anyhow::Result<Client> {
-        StreamName::parse(&self.stream).with_context(|| format!("stream name {:?}", self.stream))?;
+        StreamName::parse(&self.stream)
+            .with_context(|| format!("stream name {:?}", self.stream))
+            .or_invalid()?;
         if let Some(name) = &self.consumer {
-            ConsumerName::parse(name).with_context(|| format!("consumer name {name:?}"))?;
+            ConsumerName::parse(name).with_context(|| format!("consumer name {name:?}")).or_invalid()?;
         }
         self.connection.client("levee option").await
     }
@@ -134,23 +146,28 @@ impl fmt::Display for Owner {
     }
 }
 
-async fn set(owner: &Owner, options: &[String], mode: Mode) -> anyhow::Result<()> {
-    let mut changes = Metadata::new();
-    for word in options {
-        let (name, value) = word.split_once('=').with_context(|| {
-            format!("expected NAME=VALUE, not {word:?}; a consumer is named with --consumer")
-        })?;
-        let (option, normal) = parse(owner.scope(), name, value)?;
-        ensure!(changes.insert(option.key.to_owned(), normal).is_none(), "{name} is given twice");
-    }
+async fn set(owner: &Owner, options: &[String], mode: Mode, yes: bool) -> anyhow::Result<()> {
+    let changes = parse_all(owner.scope(), options).or_invalid()?;
     let client = owner.connect().await?;
     // A server takes any subject, because streams are created in any order. Not every user may list the streams.
     if let Some(subject) = changes.get(DEFAULT_DEAD_LETTER)
         && client.stream_names(Some(subject.as_str())).await.is_ok_and(|names| names.is_empty())
     {
-        bail!("no stream captures {subject:?}: create one for it first");
+        return Err(mode.refusal().error(anyhow!("no stream captures {subject:?}: create one for it first")));
     }
-    change(owner, &client, changes, mode).await
+    change(owner, &client, changes, mode, yes).await
+}
+
+fn parse_all(scope: Scope, words: &[String]) -> anyhow::Result<Metadata> {
+    let mut changes = Metadata::new();
+    for word in words {
+        let (name, value) = word.split_once('=').with_context(|| {
+            format!("expected NAME=VALUE, not {word:?}; a consumer is named with --consumer")
+        })?;
+        let (option, normal) = parse(scope, name, value)?;
+        ensure!(changes.insert(option.key.to_owned(), normal).is_none(), "{name} is given twice");
+    }
+    Ok(changes)
 }
 
 /// An option, and its value as it is stored.
@@ -158,9 +175,25 @@ pub(crate) fn parse(scope: Scope, name: &str, value: &str) -> anyhow::Result<(&'
     let option = find(scope, name)?;
     // An unset variable of the shell must not turn a protection off.
     ensure!(!value.trim().is_empty(), "{name} has no value; `levee option unset` removes an option");
-    let normal = normalized(option.values, value);
+    let normal = with_stored_durations(option, normalized(option.values, value));
     ensure!(option.values.accepts(&normal), "{name} takes {}, not {value:?}", option.values.describe());
     Ok((option, normal))
+}
+
+/// Replicas parse these values, and know only the protocol's units.
+fn with_stored_durations(option: &Definition, value: String) -> String {
+    let stored = |text: &str| storable(text, |text| parse_duration(text).is_some());
+    // A stream's default for its consumers has the form of their own option.
+    match option.name().trim_start_matches("consumer.") {
+        "disconnect_grace" => stored(&value),
+        "nak_delays" => value
+            .split(',')
+            .map(|delay| delay.replace(delay.trim(), &stored(delay.trim())))
+            .collect::<Vec<_>>()
+            .join(","),
+        "local_retention" => storable(&value, |text| LocalRetention::parse(text).is_some()),
+        _ => value,
+    }
 }
 
 /// Servers take words in any case and lists in any order, so a value that a log line quotes may have either.
@@ -181,29 +214,35 @@ async fn unset(owner: &Owner, names: &[String], mode: Mode) -> anyhow::Result<()
         let key = key_of(name);
         // A stored key that means nothing can be removed too.
         if !stored.contains_key(&key) || INTERNAL.contains(&key.as_str()) || is_topic_config(&key) {
-            find(owner.scope(), name)?;
+            find(owner.scope(), name).or_invalid()?;
         }
         changes.insert(key, String::new());
     }
-    change(owner, &client, changes, mode).await
+    change(owner, &client, changes, mode, true).await
 }
 
 /// Sets the keys, and removes those with empty values.
-async fn change(owner: &Owner, client: &Client, changes: Metadata, mode: Mode) -> anyhow::Result<()> {
+async fn change(
+    owner: &Owner,
+    client: &Client,
+    changes: Metadata,
+    mode: Mode,
+    yes: bool,
+) -> anyhow::Result<()> {
     check_floor(client).await?;
     // The question comes first, so that the update is not based on an old read.
     let (_, asked_about) = owner.read(client).await?;
     let warnings: String =
         irreversible(&asked_about, &changes).map(|warning| format!("{owner} {warning}\n")).collect();
-    confirm(&format!("{warnings}Continue?"), mode.yes || mode.dry_run || warnings.is_empty())?;
+    confirm(&format!("{warnings}Continue?"), yes || mode.dry_run || warnings.is_empty())?;
     let (mut config, stored) = owner.read(client).await?;
     let stream: Option<StreamConfig> =
         serde_json::from_value(config.clone()).ok().filter(|_| owner.consumer.is_none());
     if let Some(site) = stream.as_ref().and_then(StreamConfig::standby_of) {
-        ensure!(
+        mode.refusal().ensure(
             changes.keys().all(|key| key == leader_tags::KEY),
-            "{owner} is a standby, and takes all options but leader_tags from its origin; change them in site {site}"
-        );
+            format!("{owner} is a standby, and takes all options but leader_tags from its origin; change them in site {site}"),
+        )?;
     }
     let mut request = stored.clone();
     request.extend(changes.clone());
@@ -231,15 +270,7 @@ async fn change(owner: &Owner, client: &Client, changes: Metadata, mode: Mode) -
         );
     }
 
-    let (set, removed) = if mode.dry_run { ("Would set", "Would remove") } else { ("Set", "Removed") };
-    for (key, value) in &changes {
-        let line = match (name_of(key), value.as_str()) {
-            (name, "") if stored.contains_key(key) => format!("{removed} {name} from {owner}."),
-            (name, "") => format!("{name} is not set on {owner}."),
-            (name, value) => format!("{set} {name}={value} on {owner}."),
-        };
-        print(&format!("{}\n", printable(&line)));
-    }
+    report(owner, &stored, &changes, mode)?;
     if mode.dry_run {
         eprint!("{warnings}");
     }
@@ -249,6 +280,27 @@ async fn change(owner: &Owner, client: &Client, changes: Metadata, mode: Mode) -
         eprintln!(
             "The stream's limits still remove old messages, even the last of a key. Change them with `nats stream edit`."
         );
+    }
+    Ok(())
+}
+
+fn report(owner: &Owner, stored: &Metadata, changes: &Metadata, mode: Mode) -> anyhow::Result<()> {
+    if mode.json {
+        let options = changes.iter().map(|(key, value)| {
+            json!({"name": name_of(key), "before": stored.get(key), "after": (!value.is_empty()).then_some(value)})
+        });
+        return Ok(print_json(&json!({
+            "dry_run": mode.dry_run, "stream": owner.stream, "consumer": owner.consumer, "options": Vec::from_iter(options),
+        }))?);
+    }
+    let (set, removed) = if mode.dry_run { ("Would set", "Would remove") } else { ("Set", "Removed") };
+    for (key, value) in changes {
+        let line = match (name_of(key), value.as_str()) {
+            (name, "") if stored.contains_key(key) => format!("{removed} {name} from {owner}."),
+            (name, "") => format!("{name} is not set on {owner}."),
+            (name, value) => format!("{set} {name}={value} on {owner}."),
+        };
+        print(&format!("{}\n", printable(&line)));
     }
     Ok(())
 }

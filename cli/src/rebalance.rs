@@ -6,12 +6,12 @@ mod report;
 
 use std::process::ExitCode;
 
-use anyhow::ensure;
 use levee_protocol::api::rebalance::{RebalancePlan, ReplicaMove};
 use serde::Serialize;
 
 use self::moves::{Mover, Skipped};
 use crate::connection::Connection;
+use crate::exit::Exit;
 use crate::progress::{self, Visibility};
 
 /// Move replicas onto new or emptier servers.
@@ -80,7 +80,7 @@ impl Rebalance {
             let outcome = Outcome { dry_run: self.dry_run, plan, moved, skipped };
             println!("{}", serde_json::to_string_pretty(&outcome)?);
         }
-        ensure!(is_complete, "some moves were skipped because the cluster changed; run the command again");
-        Ok(())
+        Exit::Problem
+            .ensure(is_complete, "some moves were skipped because the cluster changed; run the command again")
     }
 }

@@ -19,11 +19,14 @@ use levee_protocol::subject::{is_subset, is_valid_filter};
 use levee_stream_handle::redrive::{
     DeadLetter, Destination, ORIGINAL_IS_GONE, Outcome, Redriven, Return, Sender, is_selected,
 };
+use serde_json::{Value, json};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::Instant;
 
 use self::user::User;
 use crate::connection::AccountConnection;
+use crate::exit::Exit;
+use crate::table::print_json;
 
 const CLIENT_NAME: &str = "levee redrive";
 const ALL: &str = ">";
@@ -35,6 +38,8 @@ const WORKER_PATIENCE: Duration = Duration::from_secs(5);
 const AWAITED_MAX: usize = 5000;
 
 /// Send dead letters back to their consumers or subjects.
+///
+/// Exits with 3 if it skips a dead letter, or has to keep one until a worker has finished its job.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Redrive {
     /// The stream that has the dead letters.
@@ -66,6 +71,9 @@ pub(crate) struct Redrive {
     /// Print what would be redriven, and change nothing.
     #[arg(long)]
     dry_run: bool,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
 }
 
 /// One run of the command.
@@ -92,11 +100,14 @@ struct Run<'a> {
 impl Redrive {
     /// Runs to the end of the range, or until it is interrupted between two dead letters.
     pub(crate) fn run(self) -> ExitCode {
-        crate::run("redrive", self.redrive())
+        crate::run_with_exit_code("redrive", self.redrive())
     }
 
-    async fn redrive(&self) -> anyhow::Result<()> {
-        ensure!(is_valid_filter(self.filter.as_bytes()), "--filter {:?} is no subject filter", self.filter);
+    async fn redrive(&self) -> anyhow::Result<ExitCode> {
+        Exit::Invalid.ensure(
+            is_valid_filter(self.filter.as_bytes()),
+            format!("--filter {:?} is no subject filter", self.filter),
+        )?;
         let signals = [signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?];
         let client = self.connection.client(CLIENT_NAME).await?;
         let stream = client.call(call::stream_info(&self.stream)).await;
@@ -133,20 +144,10 @@ impl Redrive {
             last_handled: None,
         };
         let result = run.redrive_all(parts).await;
-        println!("{}", run.summary());
-        if result.is_ok() && self.filter != ALL && run.sent + run.duplicates + run.skipped == 0 {
-            println!(
-                "No dead letter matches {}, by its own subject or by its original subject.",
-                self.filter
-            );
-        }
-        run.report_published();
-        run.report_kept();
-        if run.skipped > 0 {
-            println!(
-                "Skipped dead letters stay in their stream. To see them: nats stream view {}",
-                self.stream
-            );
+        if self.json {
+            print_json(&run.document(&unreached))?;
+        } else {
+            run.report(result.is_ok());
         }
         let name = &run.stream.config.name;
         let place = if *name == self.stream { String::new() } else { format!(" of {name}") };
@@ -156,12 +157,14 @@ impl Redrive {
             }
             None => format!("stopped at the first dead letter{place}; run the command again to continue"),
         })?;
-        ensure!(
+        Exit::Problem.ensure(
             unreached.is_empty(),
-            "these partitions are unavailable, so run the command again later: {}",
-            unreached.join(", ")
-        );
-        Ok(())
+            format!(
+                "these partitions are unavailable, so run the command again later: {}",
+                unreached.join(", ")
+            ),
+        )?;
+        Ok(Exit::problem_if(run.skipped > 0 || (run.kept > 0 && !self.dry_run)))
     }
 }
 
@@ -235,7 +238,7 @@ impl Run<'_> {
         }
         let Redrive { dry_run, keep, .. } = *self.options;
         if dry_run {
-            if outcome == Outcome::Sent {
+            if outcome == Outcome::Sent && !self.options.json {
                 println!("{} -> {}", seq.0, DeadLetter::parse(&header)?.subject_text());
             }
             ensure!(keep || !stream.deny_delete, "its stream denies deletes, so a redrive needs --keep");
@@ -267,6 +270,32 @@ impl Run<'_> {
             self.awaited.pop_front();
         }
         Ok(())
+    }
+
+    /// What `--json` prints.
+    fn document(&self, unavailable_partitions: &[String]) -> Value {
+        json!({
+            "dry_run": self.options.dry_run,
+            "redriven": self.sent,
+            "already_redriven": self.duplicates,
+            "skipped": self.skipped,
+            "kept": self.kept + self.awaited.len(),
+            "published_to_bus": self.published_to_bus,
+            "unavailable_partitions": unavailable_partitions,
+        })
+    }
+
+    fn report(&self, has_reached_end: bool) {
+        let Redrive { stream, filter, .. } = self.options;
+        println!("{}", self.summary());
+        if has_reached_end && filter != ALL && self.sent + self.duplicates + self.skipped == 0 {
+            println!("No dead letter matches {filter}, by its own subject or by its original subject.");
+        }
+        self.report_published();
+        self.report_kept();
+        if self.skipped > 0 {
+            println!("Skipped dead letters stay in their stream. To see them: nats stream view {stream}");
+        }
     }
 
     fn report_published(&self) {

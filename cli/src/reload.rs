@@ -11,6 +11,7 @@ use anyhow::{Context as _, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 
 use self::socket::Outcome;
+use crate::exit::Exit;
 use crate::table::{print, printable};
 
 /// Less than systemd's timeout, so that this command gives the error.
@@ -18,7 +19,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Make a server on this machine reread its configuration, and fail with the cause if it can not.
 ///
-/// Run it as the server's user, or as root.
+/// It prints the warnings of the file. Run it as the server's user, or as root.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Reload {
     /// The server's process id, or its pid file. By default, the only other process of this program.
@@ -42,11 +43,11 @@ impl Reload {
                 }
                 let changed =
                     inputs::changed_variables(&variables, &inputs::own_values(&variables)).join(", ");
-                ensure!(
-                    changed.is_empty(),
+                let kept = format!(
                     "the server reloaded its file, but keeps the old value of {changed}: \
                      a changed environment variable needs a restart"
                 );
+                Exit::Problem.ensure(changed.is_empty(), kept)?;
                 print("Reloaded.\n");
             }
             // The server could not open its socket.

@@ -12,6 +12,7 @@ use serde::Serialize;
 
 use self::report::Verdict;
 use crate::connection::Connection;
+use crate::exit::Exit;
 use crate::progress::Visibility;
 use crate::table;
 
@@ -19,11 +20,9 @@ use crate::table;
 ///
 /// The pass runs on the servers, at their `levee.scrub.rate`. It continues if this command is interrupted, and another run
 /// follows it again. With accounts configured, connect as a user of the system account.
+///
+/// Exits with 3 if corruption was found, even if it was repaired, or if some data could not be checked. `result` in the JSON says which.
 #[derive(Debug, clap::Args)]
-#[command(
-    after_help = "Exit status: 0 no corruption, 1 the command failed, 2 wrong usage, 3 corruption was found and \
-    repaired, 4 corruption remains, 5 some data could not be checked."
-)]
 pub(crate) struct Scrub {
     /// Verify only this stream.
     stream: Option<String>,
@@ -74,10 +73,9 @@ impl Scrub {
             table::print(&text(&servers));
         }
         if self.stop {
-            let has_stopped_all = servers.iter().all(|server| server.error.is_empty());
-            return Ok(if has_stopped_all { ExitCode::SUCCESS } else { Verdict::Incomplete.exit_code() });
+            return Ok(Exit::problem_if(servers.iter().any(|server| !server.error.is_empty())));
         }
-        Ok(result.exit_code())
+        Ok(Exit::problem_if(result != Verdict::Clean))
     }
 
     async fn run_pass(&self, client: &Client) -> anyhow::Result<Vec<ServerScrub>> {
@@ -87,7 +85,8 @@ impl Scrub {
             tier: self.tier,
         };
         // An unset shell variable must not start a pass over everything.
-        anyhow::ensure!(self.stream.is_none() || !request.stream.is_empty(), "the stream's name is empty");
+        Exit::Invalid
+            .ensure(self.stream.is_none() || !request.stream.is_empty(), "the stream's name is empty")?;
         let started = client.call(call::scrub_start(&request)).await?;
         follow::until_done(client, started.servers, Visibility::silent_if(self.json)).await
     }

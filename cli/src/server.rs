@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, bail};
 use indicatif::HumanBytes;
 use levee_client::Client;
 use levee_protocol::api::rebalance::{MovingStream, ServerLoad};
@@ -13,6 +13,7 @@ use tokio::time::Instant;
 
 use crate::api_error::explain_unavailable;
 use crate::connection::Connection;
+use crate::exit::Exit;
 use crate::progress::{self, Progress, Unit, Visibility};
 use crate::rebalance::placement;
 use crate::table::{count, print, printable};
@@ -115,12 +116,11 @@ impl Target {
             format!("{name} may get new ones, because the upgrade is not finalized.")
         };
         self.finish(&outcome, &format!("{verb} {moved}. {state}\n"))?;
-        ensure!(
-            remaining == 0,
+        let kept = format!(
             "{name} keeps {}: no other server matches their placement and lacks a replica, or their streams have no quorum",
             count(remaining, "replica")
         );
-        Ok(())
+        Exit::Problem.ensure(remaining == 0, kept)
     }
 
     async fn undo_drain(&self) -> anyhow::Result<()> {

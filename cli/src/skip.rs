@@ -13,6 +13,7 @@ use serde_json::json;
 
 use crate::api_error::explain_unavailable;
 use crate::connection::AccountConnection;
+use crate::exit::OrInvalid as _;
 use crate::progress::{confirm, show_plan};
 
 /// Remove the messages of a stream of which neither a replica nor the object store has a good copy.
@@ -42,7 +43,9 @@ impl Skip {
     }
 
     async fn skip(&self) -> anyhow::Result<()> {
-        StreamName::parse(&self.stream).with_context(|| format!("stream name {:?}", self.stream))?;
+        StreamName::parse(&self.stream)
+            .with_context(|| format!("stream name {:?}", self.stream))
+            .or_invalid()?;
         let client = self.connection.client("levee skip").await?;
         let mut responses = BTreeMap::new();
         for stream in self.streams(&client).await {

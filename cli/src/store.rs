@@ -11,17 +11,13 @@ use clap::{Args, Subcommand};
 use levee_offline::{self as offline, Access, Export, Selection, Task};
 
 use self::key::KeySource;
+use crate::exit::{Exit, OrInvalid as _};
 use crate::progress::{Progress, Unit, Visibility};
 use crate::table;
 
-/// The exit status of a run that completed and found damage. 1 is any other failure, and 2 a wrong command line.
-const DAMAGED: u8 = 3;
-
 /// The subcommands of `levee store`.
 #[derive(Debug, Subcommand)]
-#[command(
-    after_help = "Exit status: 0 if no damage was found, 3 if some was, 1 if the command could not run."
-)]
+#[command(after_help = "Each command exits with 3 if it finds damage.")]
 pub(crate) enum Store {
     /// List the server, its streams and their consumers.
     Inspect(Source),
@@ -70,19 +66,15 @@ impl Store {
             }
         };
         match source.read(&task, label) {
-            Ok(report) if report.damaged => ExitCode::from(DAMAGED),
-            Ok(_) => ExitCode::SUCCESS,
-            Err(error) => {
-                eprintln!("levee store: {}", table::printable(&crate::describe(&error)));
-                ExitCode::FAILURE
-            }
+            Ok(report) => Exit::problem_if(report.damaged),
+            Err(error) => crate::fail("store", &error),
         }
     }
 }
 
 impl Source {
     fn read(self, task: &Task, label: &str) -> anyhow::Result<offline::Report> {
-        let (encryption, tiering) = self.key.read()?;
+        let (encryption, tiering) = self.key.read().or_invalid()?;
         let access = Access { encryption: encryption.as_ref(), tiering: tiering.as_ref() };
         let progress = Progress::new(label, Unit::Bytes, 0, Visibility::silent_if(self.json));
         let selection = Selection { accounts: self.account, streams: self.stream };

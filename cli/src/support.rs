@@ -20,6 +20,7 @@ use serde_json::{Value, json};
 use self::bundle::Bundle;
 use self::mask::Mask;
 use crate::connection::Connection;
+use crate::exit::OrInvalid as _;
 use crate::reports::discover;
 use crate::status::{self, ALL_ACCOUNTS};
 use crate::table::{count, print, printable};
@@ -63,8 +64,12 @@ impl Support {
 
         let mut mask = Mask::default();
         self.connection.secrets().iter().for_each(|secret| mask.learn(secret));
-        let configuration =
-            self.config.as_deref().map(|path| configuration::read(path, &mut mask)).transpose()?;
+        let configuration = self
+            .config
+            .as_deref()
+            .map(|path| configuration::read(path, &mut mask))
+            .transpose()
+            .or_invalid()?;
         let mut bundle = Bundle::new(mask);
         let mut log_files = self.logs.clone();
         if let Some(configuration) = configuration {

@@ -48,6 +48,12 @@ pub(crate) fn print(text: &str) {
     let _ = std::io::stdout().write_all(text.as_bytes());
 }
 
+/// Writes the document of `--json`.
+pub(crate) fn print_json(document: &impl serde::Serialize) -> serde_json::Result<()> {
+    print(&(serde_json::to_string_pretty(document)? + "\n"));
+    Ok(())
+}
+
 /// `1 stream`, `1,200 messages`.
 pub(crate) fn count(number: u64, noun: &str) -> String {
     format!("{} {noun}{}", HumanCount(number), if number == 1 { "" } else { "s" })

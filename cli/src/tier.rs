@@ -7,6 +7,7 @@ use levee_protocol::api::call;
 use levee_protocol::api::tiering::{TierAccess, TierAdoptRequest, TierServer, TierStatus};
 
 use crate::connection::Connection;
+use crate::exit::Exit;
 use crate::progress::confirm;
 use crate::table::{self, NONE, printable};
 
@@ -18,10 +19,7 @@ const CONSEQUENCE: &str = "After the grace period, this cluster deletes every ob
 pub(crate) enum Tier {
     /// Show each server's access to the object store, and who else uses the cluster's objects.
     ///
-    /// With accounts configured, connect as a user of the system account.
-    #[command(
-        after_help = "Exit status: 0 all is in order, 1 the command failed, 2 wrong usage, 3 a server has a problem."
-    )]
+    /// With accounts configured, connect as a user of the system account. Exits with 3 if a server has a problem.
     Status {
         /// Print JSON.
         #[arg(long)]
@@ -62,8 +60,7 @@ async fn status(connection: &Connection, json: bool) -> anyhow::Result<ExitCode>
     let client = connection.client("levee tier").await?;
     let status = client.call(call::tier_status()).await?;
     table::print(&if json { serde_json::to_string_pretty(&status)? + "\n" } else { describe(&status) });
-    let is_in_order = status.servers.iter().all(|server| server.problem.is_empty());
-    Ok(if is_in_order { ExitCode::SUCCESS } else { ExitCode::from(crate::EXIT_PROBLEMS) })
+    Ok(Exit::problem_if(status.servers.iter().any(|server| !server.problem.is_empty())))
 }
 
 async fn adopt(connection: &Connection, request: TierAdoptRequest, yes: bool) -> anyhow::Result<()> {

@@ -14,6 +14,7 @@ use levee_protocol::time::Timestamp;
 use tokio::time::Instant;
 
 use crate::connection::{Connection, duration};
+use crate::exit::Exit;
 use crate::progress::confirm;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -33,7 +34,7 @@ pub(crate) enum Upgrade {
 pub(crate) struct Status {
     #[command(flatten)]
     connection: Connection,
-    /// Wait at most this long (`90s`, `5m`) until the next server may be restarted, and fail if it may not.
+    /// Wait at most this long (`90s`, `5m`) until the next server may be restarted, and exit with 3 if it may not.
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     wait: Option<Duration>,
     /// Print JSON.
@@ -76,8 +77,10 @@ impl Status {
         if status.may_restart {
             hazards::warn(&self.connection).await;
         }
-        ensure!(status.may_restart || self.wait.is_none(), "the cluster was not ready for a restart in time");
-        Ok(())
+        Exit::Problem.ensure(
+            status.may_restart || self.wait.is_none(),
+            "the cluster was not ready for a restart in time",
+        )
     }
 
     /// Polls until a restart is safe or `limit` has passed. Errors are retried, because the server may be starting.

@@ -6,7 +6,7 @@ use base64::engine::general_purpose::STANDARD;
 use levee_tests::place::Dir;
 
 use crate::check::{check, expect};
-use crate::command::{PROBLEMS, levee};
+use crate::command::{INVALID, PROBLEMS, levee};
 
 #[tokio::test]
 async fn a_renewal_keeps_the_servers_and_their_names() -> Result<()> {
@@ -34,11 +34,11 @@ async fn a_renewal_keeps_the_servers_and_their_names() -> Result<()> {
     let der = STANDARD.decode(pem.lines().filter(|line| !line.starts_with('-')).collect::<String>())?;
     ensure!(String::from_utf8_lossy(&der).contains("levee://east/old"), "the former name is kept");
 
-    certs("certs --force --server b --drop-names").await?.refused("needs the names that stay")?;
+    certs("certs --force --server b --drop-names").await?.ended(INVALID, "needs the names that stay")?;
     std::fs::write(path("west/b.pem"), "")?;
-    certs("certs --force --site west --server b").await?.refused("its names can not be kept")?;
+    certs("certs --force --site west --server b").await?.ended(INVALID, "its names can not be kept")?;
     std::fs::remove_dir_all(path("east"))?;
-    certs("certs --force").await?.refused("no server certificates to renew")
+    certs("certs --force").await?.ended(INVALID, "no server certificates to renew")
 }
 
 #[tokio::test]

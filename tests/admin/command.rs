@@ -10,6 +10,8 @@ use levee_tests::program::Program;
 use serde_json::{Value, json};
 use tokio::process::Command;
 
+/// The exit code for wrong usage or invalid input.
+pub(crate) const INVALID: i32 = 2;
 /// The exit code of a command that found problems.
 pub(crate) const PROBLEMS: i32 = 3;
 
@@ -30,7 +32,12 @@ impl Finished {
 
     /// Fails unless the command failed with an error that contains `cause`.
     pub(crate) fn refused(&self, cause: &str) -> Result<()> {
-        ensure!(self.code == 1 && self.stderr.contains(cause), "expected {cause:?}: {self:?}");
+        self.ended(1, cause)
+    }
+
+    /// Fails unless the command exited with `code` and an error that contains `cause`.
+    pub(crate) fn ended(&self, code: i32, cause: &str) -> Result<()> {
+        ensure!(self.code == code && self.stderr.contains(cause), "expected {code} and {cause:?}: {self:?}");
         Ok(())
     }
 }

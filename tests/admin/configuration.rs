@@ -46,12 +46,17 @@ async fn a_reload_fails_with_its_cause_and_the_problem_quotes_no_password() -> R
     ensure!(node.monitoring("/problemz").await?.to_string().contains("ping_mxa"));
     reload("ping_mxa: 3", "ping_max: 3").await?;
 
+    let repeated = reload("ping_max: 3", "mappings { a: b }\nmappings { c: d }").await?;
+    repeated.ended(0, "warning: ")?;
+    ensure!(repeated.stderr.contains("mappings replaces the block"), "{repeated:?}");
+    reload("mappings { a: b }\n", "").await?;
+
     let is_listed = async || {
         anyhow::Ok(
             node.monitoring("/problemz").await?.to_string().contains("kept the old value of XDG_CONFIG_HOME"),
         )
     };
-    reload("a: b", "a: $XDG_CONFIG_HOME").await?.refused("keeps the old value of XDG_CONFIG_HOME")?;
+    reload("a: b", "a: $XDG_CONFIG_HOME").await?.ended(PROBLEMS, "keeps the old value of XDG_CONFIG_HOME")?;
     wait_until("the variable is listed", PATIENCE, async || Ok(is_listed().await?.then_some(()))).await?;
     // A signal does not bring the new value either.
     cluster.reload(0, &[], "Reloaded server configuration").await?;

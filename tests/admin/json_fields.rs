@@ -3,6 +3,7 @@
 mod record;
 
 use std::path::Path;
+use std::process::Stdio;
 
 use anyhow::{Context as _, Result, ensure};
 use levee_tests::client::{api_ok, leader, replicas_current};
@@ -10,12 +11,14 @@ use levee_tests::cluster::{Cluster, Setup};
 use levee_tests::kafka;
 use levee_tests::place::Dir;
 use levee_tests::ports::Port;
+use levee_tests::program::Program;
 use levee_tests::sites::{Plan, Sites};
 use levee_tests::tier::{ObjectStore, files_below};
 use levee_tests::wait::{PATIENCE, wait_until};
 use levee_tests::workload::fill;
 use regex::Regex;
 use serde_json::{Value, json};
+use tokio::process::Command;
 
 use self::record::{Fields, directory};
 use crate::command::{all_commands, create_stream, levee};
@@ -56,6 +59,10 @@ async fn commands_keep_their_fields_on_a_healthy_server() -> Result<()> {
     fields.run(&server, "erase", "S --subject none --dry-run").await?;
     fields.run(&server, "erase", "S --subject none --yes").await?;
     fields.run(&server, "option list", "P").await?;
+    fields.run(&server, "option set", "S compression=zstd").await?;
+    fields.run(&server, "option unset", "S compression").await?;
+    fields.run(&server, "lanes", "S worker").await?;
+    fields.run(&server, "redrive", "S --dry-run").await?;
     fields.poll(&server, "audit", "", "consumer.create").await?;
     fields.run(&server, "scrub", "S").await?;
 
@@ -79,8 +86,7 @@ async fn commands_keep_their_fields_on_a_healthy_server() -> Result<()> {
     }
 
     std::fs::write(server.dir().join("traced.yaml"), TRACED_BUS)?;
-    let applied = levee(server.dir(), &["apply", "-f", "traced.yaml", "-s", &server.node(0).url()]).await?;
-    ensure!(applied.code == 0, "{applied:?}");
+    fields.run(&server, "apply", "-f traced.yaml").await?;
     fill(&client, "bus.traced.a", 1).await?;
     fields.poll(&server, "trace", "traced 1", r#""result":"failed""#).await?;
 
@@ -88,6 +94,22 @@ async fn commands_keep_their_fields_on_a_healthy_server() -> Result<()> {
     fields.run(&server, "check", "-c n1.conf").await?;
     read_store(&mut fields, &server).await?;
     fields.check("healthy")
+}
+
+#[tokio::test]
+async fn commands_for_a_directory_keep_their_fields() -> Result<()> {
+    let (dir, port, mut fields) = (Dir::new("json")?, Port::take()?, Fields::default());
+    levee(dir.path(), &["init", "n1=127.0.0.1"]).await?;
+    fields.add("levee config check", &levee(dir.path(), &["config", "check", "--json"]).await?.json(0)?);
+
+    let mut dev = Command::new(Program::subject()?.path());
+    dev.args(["dev", "--port", &port.number().to_string()]).current_dir(dir.path());
+    let _running = dev.stdout(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true).spawn()?;
+    let status = wait_until("levee dev runs", PATIENCE, async || {
+        levee(dir.path(), &["dev", "status", "--json"]).await?.json(0).map(Some)
+    });
+    fields.add("levee dev status", &status.await?);
+    fields.check("directory")
 }
 
 #[tokio::test]

@@ -5,6 +5,7 @@ mod check;
 mod command;
 mod config;
 mod configuration;
+mod conventions;
 mod guide;
 mod help;
 mod init;

@@ -8,7 +8,7 @@ use levee_tests::secured::Secured;
 use levee_tests::wait::PATIENCE;
 use serde_json::{Value, json};
 
-use crate::command::levee;
+use crate::command::{INVALID, levee};
 
 #[tokio::test]
 async fn connection_flags_may_come_first_and_a_command_of_nats_points_there() -> Result<()> {
@@ -138,9 +138,9 @@ async fn a_client_without_the_authority_is_told_the_flag() -> Result<()> {
     levee(dir, &["status", "-s", &url]).await?.refused("with --tlsca")?;
     levee(dir, &["status", "-s", &url, "--tlsca", "gone.pem"])
         .await?
-        .refused("read gone.pem (from --tlsca")?;
+        .ended(INVALID, "read gone.pem (from --tlsca")?;
     let certificate = ["status", "-s", &url, "--tlscert", "gone.crt", "--tlskey", "gone.key"];
-    levee(dir, &certificate).await?.refused("read gone.crt (from --tlscert")?;
+    levee(dir, &certificate).await?.ended(INVALID, "read gone.crt (from --tlscert")?;
     levee(dir, &["migrate", "--once", "--from", &url]).await?.refused("with --from-tlsca")
 }
 

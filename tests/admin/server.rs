@@ -6,7 +6,7 @@ use levee_tests::cluster::{Cluster, Setup};
 use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::json;
 
-use crate::command::{create_stream, levee, select_context};
+use crate::command::{PROBLEMS, create_stream, levee, select_context};
 
 #[tokio::test]
 async fn a_drain_moves_what_can_move_and_reports_the_rest() -> Result<()> {
@@ -29,7 +29,9 @@ async fn a_drain_moves_what_can_move_and_reports_the_rest() -> Result<()> {
     ensure!(format!("{refused:#}").contains("a server is drained"), "{refused:#}");
     levee(dir, &["server", "drain", &first, "--undo", "--json"]).await?.json(0)?;
     create_stream(&client, "THREE", 3).await?;
-    levee(dir, &["server", "drain", &first, "--yes"]).await?.refused(&format!("{first} keeps 1 replica"))
+    levee(dir, &["server", "drain", &first, "--yes"])
+        .await?
+        .ended(PROBLEMS, &format!("{first} keeps 1 replica"))
 }
 
 #[tokio::test]

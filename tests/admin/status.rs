@@ -6,7 +6,7 @@ use levee_tests::cluster::{Cluster, Setup};
 use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::{Value, json};
 
-use crate::command::{PROBLEMS, create_stream, levee, select_context};
+use crate::command::{INVALID, PROBLEMS, create_stream, levee, select_context};
 
 #[tokio::test]
 async fn streams_that_a_dead_server_affects_are_listed_first() -> Result<()> {
@@ -95,7 +95,7 @@ async fn with_accounts_the_system_account_is_needed_and_may_use_an_nkey() -> Res
     std::fs::write(dir.join("user.nk"), key.seed()?)?;
 
     levee(dir, &["status", "-s", &url]).await?.refused("connect as a user of the system account")?;
-    levee(dir, &["status", "-s", &url, "--nkey", "missing.nk"]).await?.refused("read missing.nk")?;
+    levee(dir, &["status", "-s", &url, "--nkey", "missing.nk"]).await?.ended(INVALID, "read missing.nk")?;
     let by_flag = levee(dir, &["status", "--json", "-s", &url, "--nkey", "user.nk"]).await?.json(0)?;
     select_context(dir, &json!({"url": url, "nkey": dir.join("user.nk")}))?;
     let by_context = levee(dir, &["status", "--json"]).await?.json(0)?;

@@ -11,7 +11,7 @@ use async_nats::jetstream::stream::{Config, RetentionPolicy};
 use futures::StreamExt as _;
 use levee_tests::client::{api, read_all};
 use levee_tests::skip;
-use levee_tests::tools::output;
+use levee_tests::tools::output_with_status;
 use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::{Value, json};
 
@@ -168,22 +168,23 @@ pub(crate) async fn dead_letters_are_redriven_to_their_origin(ground: &Ground) -
     holds(&dead, 3).await?;
     dead.publish("other", "not a letter").await?;
     let server = ground.cluster.node(0).url();
-    let redrive = async |flags: &[&str]| {
+    let redrive = async |flags: &[&str], status| {
         let mut command = tokio::process::Command::new(ground.cluster.program().path());
-        output(
+        output_with_status(
             command
                 .args(["redrive", dead.name.as_str(), "--republish", "--server", server.as_str()])
                 .args(flags),
+            status,
         )
         .await
     };
 
-    let dry = redrive(&["--dry-run"]).await?;
+    let dry = redrive(&["--dry-run"], 3).await?;
     assert!(dry.contains("3 would be redriven, 0 already redriven, 1 skipped"), "{dry}");
-    let kept = redrive(&["--keep", "--last", "2"]).await?;
+    let kept = redrive(&["--keep", "--last", "2"], 0).await?;
     assert!(kept.contains("2 redriven, 0 already redriven, 0 skipped"), "{kept}");
     assert_eq!((home.messages().await?, dead.messages().await?), (5, 4));
-    let all = redrive(&["--filter", &dead.subject("worker")]).await?;
+    let all = redrive(&["--filter", &dead.subject("worker")], 0).await?;
     assert!(all.contains("1 redriven, 2 already redriven, 0 skipped"), "{all}");
     assert_eq!((home.messages().await?, dead.messages().await?), (6, 1));
 
@@ -214,19 +215,22 @@ pub(crate) async fn a_dead_letter_stays_while_its_stream_would_not_keep_the_mess
     holds(&dead, 1).await?;
     home.stream.delete_consumer("worker").await?;
     let server = ground.cluster.node(0).url();
-    let redrive = async || {
+    let redrive = async |status| {
         let mut command = tokio::process::Command::new(ground.cluster.program().path());
-        output(command.args(["redrive", dead.name.as_str(), "--republish", "--server", server.as_str()]))
-            .await
+        output_with_status(
+            command.args(["redrive", dead.name.as_str(), "--republish", "--server", server.as_str()]),
+            status,
+        )
+        .await
     };
 
-    let left = redrive().await?;
+    let left = redrive(3).await?;
     assert!(left.contains("0 redriven, 0 already redriven, 1 skipped"), "{left}");
     assert!(left.contains("without consumer 'worker'"), "{left}");
     assert_eq!(dead.messages().await?, 1);
 
     let consumer = home.pull(worker(&dead)).await?;
-    let back = redrive().await?;
+    let back = redrive(0).await?;
     assert!(back.contains("1 redriven, 0 already redriven, 0 skipped"), "{back}");
     assert_eq!(bodies(&take(&consumer, 1).await?), ["1"]);
     Ok(())
@@ -304,9 +308,11 @@ pub(crate) async fn a_dead_letter_is_redriven_only_to_its_own_stream(ground: &Gr
     let server = ground.cluster.node(0).url();
     let mut command = tokio::process::Command::new(ground.cluster.program().path());
 
-    let said =
-        output(command.args(["redrive", dead.name.as_str(), "--republish", "--server", server.as_str()]))
-            .await?;
+    let said = output_with_status(
+        command.args(["redrive", dead.name.as_str(), "--republish", "--server", server.as_str()]),
+        3,
+    )
+    .await?;
 
     assert!(said.contains("1 redriven, 0 already redriven, 2 skipped"), "{said}");
     assert!(said.contains("another stream captures") && said.contains("no stream captures"), "{said}");

@@ -138,7 +138,9 @@ async fn a_redrive_reports_a_missing_server_or_stream() -> Result<()> {
     assert_eq!(String::from_utf8_lossy(&unreachable.stderr).matches("refused").count(), 1, "{unreachable:?}");
     let there = cluster.node(1).url();
     check_refused(&redrive(&["--server", &there], &[]).await?, &["stream dead", "not found"]);
-    check_refused(&redrive(&["--server", "nats://a b"], &[]).await?, &["the servers to connect to"]);
+    let no_url = redrive(&["--server", "nats://a b"], &[]).await?;
+    assert_eq!(no_url.status.code(), Some(2), "{no_url:?}");
+    assert!(String::from_utf8_lossy(&no_url.stderr).contains("the servers to connect to"), "{no_url:?}");
     // As in the nats CLI, a user without a password is a token.
     let with_token = redrive(&["--server", &there, "--user", "someone"], &[]).await?;
     check_refused(&with_token, &["stream dead", "not found"]);

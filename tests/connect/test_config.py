@@ -105,6 +105,6 @@ def test_the_usual_parameters_of_a_postgres_url_are_accepted(tmp_path, parameter
 def test_an_error_names_its_line_and_no_secret(tmp_path, old, new, line, cause):
     result = check(tmp_path, VALID.replace(old, new))
 
-    assert result.returncode == 1
+    assert result.returncode == 2
     assert re.search(rf"c\.yaml.*line {line}\b", result.stderr) and cause in result.stderr, result.stderr
     assert "hunter2" not in result.stderr and "20202" not in result.stderr

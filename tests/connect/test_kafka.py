@@ -96,7 +96,7 @@ async def test_records_that_are_too_large_become_dead_letters(kafka, nodes, stre
     assert (truncated.data, truncated.headers["Levee-Dead-Truncated"]) == (b"y" * 1024, str(2 << 20))
     assert await instance.metric("dead_letters_total") == 2
     await streams.update(max_msg_size=-1)
-    assert "1 redriven" in await nodes[0].levee("redrive", "DEAD", "--yes")
+    assert "1 redriven" in await nodes[0].levee("redrive", "DEAD", "--yes", expect=3)
     assert (await streams.payloads(4))[3:] == [whole.data]
 
 

@@ -39,8 +39,8 @@ class Command:
         assert PASSWORD not in self.output.read_text()
         return json.loads(self.output.read_text().splitlines()[-1])
 
-    def error(self):
-        return self.ends(1)["error"]
+    def error(self, status=1):
+        return self.ends(status)["error"]
 
     def cut_over(self, state="cut_over"):
         self.process.send_signal(signal.SIGUSR1)
@@ -364,19 +364,19 @@ def test_sasl_and_tls(topic, kafka, certificates, migrate):
 
 
 def test_bad_flags(topic, kafka, node, levee, migrate):
+    assert 'no topic "missing"' in migrate(topic, "--once", "--topic", "missing").error()
+    assert "nothing was changed" in migrate(topic, "--once", "--replicas", "3").error()
     for flags, error in {
-        "--topic missing": 'no topic "missing"',
         "--from-token t": "does not apply to Kafka",
         "--from-property bare": "NAME=VALUE",
         f"--from-property no.such={PASSWORD}": "no.such",
         "--from-property isolation.level=read_uncommitted": "isolation.level",
         "--from-tlsca missing.pem": "ssl.ca.location",
-        "--replicas 3": "nothing was changed",
     }.items():
-        assert error in migrate(topic, "--once", *flags.split()).error()
-    assert "no broker" in migrate(topic, source="").error()
-    assert "--from-user" in migrate(topic, source=f"ann:{PASSWORD}@{kafka.plain}").error()
-    assert "kafka://" in levee("migrate", "--json", "--from", kafka.plain, "--topic", topic).error()
+        assert error in migrate(topic, "--once", *flags.split()).error(2)
+    assert "no broker" in migrate(topic, source="").error(2)
+    assert "--from-user" in migrate(topic, source=f"ann:{PASSWORD}@{kafka.plain}").error(2)
+    assert "kafka://" in levee("migrate", "--json", "--from", kafka.plain, "--topic", topic).error(2)
     assert topic not in node.names()
 
 

@@ -546,7 +546,7 @@ async def certificates_backups_limits_and_corruption(scraped, tmp_path):
         values.write_bytes(values.read_bytes().replace(b"<s 0>x", b"<s 0>y"))
     node.start()
     await until(lambda: node.log.read_text().count("Server is ready") == 2)
-    await node.levee("scrub", "--no-context", expect=4)
+    await node.levee("scrub", "--no-context", expect=3)
     await watcher.sees(certificate_expired="late.pem expired", corruption="stream S: server1 is not intact")
     await watcher.lists(corruption_found="checksum failures in the last 60 minutes")
 
@@ -621,7 +621,7 @@ async def an_object_store_that_fails_loses_objects_or_is_shared(scraped, tmp_pat
     objects = {path: path.read_bytes() for path in finished if path.parent.name != "claims"}
     for path in objects:
         path.unlink()
-    await node.levee("scrub", "--no-context", expect=4)
+    await node.levee("scrub", "--no-context", expect=3)
     await watcher.sees(tier_object_damaged="stream S: the object store has no good copy")
     await node.ready()
 

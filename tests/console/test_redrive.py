@@ -26,10 +26,10 @@ async def store_dead_letters(node, *headers):
     await writer.wait_closed()
 
 
-async def redrive(node, program, count):
+async def redrive(node, program, count, expect=0):
     """Returns all that the program reported."""
     if program == "command":
-        return await node.levee("redrive", "FAILED", "--republish")
+        return await node.levee("redrive", "FAILED", "--republish", expect=expect)
     request = {"stream": "FAILED", "seqs": list(range(1, count + 1)), "to": "subject"}
     done = await node.api.post("redrive", request)
     return "\n".join(result.get("reason", "") for result in done["results"])
@@ -60,7 +60,7 @@ async def test_a_duplicate_stays_if_a_limit_has_removed_its_copy(node, program):
     await node.api.jetstream("STREAM.UPDATE.S", {"name": "S", "subjects": ["s"], "max_msgs": 1})
     await node.levee("redrive", "FAILED", "--republish", "--keep")
 
-    assert "that copy is no longer stored" in await redrive(node, program, 2)
+    assert "that copy is no longer stored" in await redrive(node, program, 2, expect=3)
 
     state = (await node.api.jetstream("STREAM.INFO.FAILED"))["state"]
     assert (state["messages"], state["first_seq"]) == (1, 1)
@@ -80,8 +80,8 @@ async def test_a_dead_letter_that_would_be_lost_or_do_harm_stays(node, program):
     await node.api.create_stream("I", "i.*", retention="interest")
     await node.api.create_consumer("I", "c", filter_subject="i.new")
 
-    planned = await node.levee("redrive", "FAILED", "--republish", "--dry-run")
-    reasons = (await redrive(node, program, 5)).splitlines()
+    planned = await node.levee("redrive", "FAILED", "--republish", "--dry-run", expect=3)
+    reasons = (await redrive(node, program, 5, expect=3)).splitlines()
 
     assert "0 would be redriven, 0 already redriven, 5 skipped" in planned
     for reason in letters:

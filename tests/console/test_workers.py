@@ -85,7 +85,7 @@ async def test_under_a_limit_only_the_dead_letters_of_finished_jobs_are_deleted(
 
     async def redrive():
         if program == "command":
-            return await node.levee("redrive", "DEAD")
+            return await node.levee("redrive", "DEAD", expect=3)
         return str(
             await node.api.post("redrive", {"stream": "DEAD", "seqs": [1, 2], "to": "failed_consumer"})
         )
@@ -148,7 +148,7 @@ async def test_a_job_that_fails_again_without_a_new_letter_is_not_finished(node,
 @pytest.mark.parametrize("change", ["reset", "recreate"])
 async def test_a_letter_stays_if_its_consumer_skips_the_job_during_the_redrive(node, nats, change):
     await failed_orders(node, await nats(node), max_age=3600 * 10**9)
-    redrive = asyncio.create_task(node.levee("redrive", "DEAD"))
+    redrive = asyncio.create_task(node.levee("redrive", "DEAD", expect=3))
 
     async def is_returned():
         return await pending(node, "billing") == [1]
@@ -172,8 +172,10 @@ async def test_a_dry_run_predicts_each_return_and_makes_none(node, nats):
     letter = await client.jetstream().get_msg("DEAD", 2)
     await node.api.jetstream("STREAM.MSG.DELETE.S", {"seq": int(letter.headers["Levee-Dead-Sequence"])})
 
-    assert "1 would be redriven, 1 already redriven, 1 skipped" in await node.levee(*command, "--dry-run")
-    assert "1 redriven, 1 already redriven, 1 skipped" in await node.levee(*command)
+    planned = await node.levee(*command, "--dry-run", expect=3)
+
+    assert "1 would be redriven, 1 already redriven, 1 skipped" in planned
+    assert "1 redriven, 1 already redriven, 1 skipped" in await node.levee(*command, expect=3)
 
 
 async def test_a_work_queue_gets_a_copy(node, nats):
@@ -191,7 +193,7 @@ async def test_a_dead_letter_stays_if_its_sequence_belongs_to_another_message(no
     await node.api.publish("s.0")
     await node.api.create_consumer("S", "billing", deliver_policy="new")
 
-    printed = await node.levee("redrive", "DEAD")
+    printed = await node.levee("redrive", "DEAD", expect=3)
     done = await node.api.post("redrive", {"stream": "DEAD", "seqs": [1]})
 
     assert all("no longer stored" in text for text in (printed, done["results"][0]["reason"]))

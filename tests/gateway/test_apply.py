@@ -3,7 +3,7 @@
 import json
 
 from nats.js.errors import NotFoundError
-from support.harness import event, until
+from support.harness import event, nats_cli, until
 
 FILE = """
 streams:
@@ -80,9 +80,9 @@ async def test_an_invalid_file_changes_nothing(start, tmp_path):
     node, file = await start(), tmp_path / "events.yaml"
     file.write_text(FILE.replace("SINK", "nowhere"))
 
-    assert "trigger shop/billing: /sink:" in await node.levee("apply", "-f", file, expect=1)
+    assert "trigger shop/billing: /sink:" in await node.levee("apply", "-f", file, expect=2)
     file.write_text("streams: {A: {}, B: {replicas: three}}")
-    assert "stream B: /replicas: invalid type" in await node.levee("apply", "-f", file, expect=1)
+    assert "stream B: /replicas: invalid type" in await node.levee("apply", "-f", file, expect=2)
     assert json.loads(await node.levee("export", "--json")) == {}
 
 
@@ -136,6 +136,9 @@ async def test_an_error_has_the_line_of_its_cause(start):
         ("consumer_limits: {inactive_threshold: 60}", "/consumer_limits/inactive_threshold: 60 is ambiguous"),
         ("max_bytes: 1,000MB", '/max_bytes: "1,000MB" is ambiguous'),
         ("max_byte: 1GB", '/max_byte: unknown setting; did you mean "max_bytes"?'),
+        ("colour: red", "/colour: unknown setting\n"),
+        ("max_age: 1mo", "/max_age: expected a duration"),
+        ("duplicate_window: -1", "/duplicate_window: it can not be unlimited"),
         ("placement: {tag: [a]}", '/placement/tag: unknown setting; did you mean "tags"?'),
         (
             "retention: queue",
@@ -145,8 +148,84 @@ async def test_an_error_has_the_line_of_its_cause(start):
         ("max_msgs: many", '/max_msgs: invalid type: string "many", expected an integer'),
     ]:
         text = f"streams:\n  A: {{}}\n  B:\n    subjects: [b]\n    {setting}\n"
-        assert f"f.yaml:5: stream B: {error}" in await apply(node, text, expect=1)
+        assert f"f.yaml:5: stream B: {error}" in await apply(node, text, expect=2)
     assert await configs(node) == {}
+
+
+async def test_the_spellings_of_other_tools_are_stored_as_every_release_reads_them(start):
+    node = await start()
+    await apply(node, "streams: {S: {max_age: 1h, max_bytes: 1GB}}\nbuckets: {b: {ttl: 1h}}")
+    text = """
+        streams:
+          S: {max_age: -1, max_bytes: "-1", max_msgs: -1}
+          YEAR:
+            max_age: 1y
+            options: {consumer.nak_delays: [30s, 1d]}
+            consumers: {c: {ack_wait: 0.5d, options: {disconnect_grace: 2 minutes}}}
+        buckets: {b: {ttl: -1}}
+        buses:
+          endless: {max_age: -1}
+          orders:
+            max_age: 1y
+            attempts: {max_age: 7d, max_bytes: 2MB}
+            triggers: {t: {sink: "subject:out", delivery: {retryAfterMax: 0.5d, timeout: PT5S}}}
+            schedules:
+              sundays: {schedule: 0 3 * * 7, type: t, source: /s}
+              weekly: {schedule: "@every 1w", type: t, source: /s}
+    """
+
+    await apply(node, text)
+
+    assert "updated" not in await apply(node, text)
+    found, day = await configs(node), 86400 * 10**9
+    ages = {name: found[name][0]["max_age"] for name in ("S", "KV_b", "BUS_endless", "YEAR", "BUS_orders")}
+    assert ages == {"S": 0, "KV_b": 0, "BUS_endless": 0, "YEAR": 365 * day, "BUS_orders": 365 * day}
+    assert (found["S"][0]["max_bytes"], found["ATTEMPTS_orders"][0]["max_bytes"]) == (-1, 2 << 20)
+    stream, (consumer,) = found["YEAR"]
+    assert stream["metadata"]["levee.consumer.nak_delays"] == "30s,24h0m0s"
+    assert (consumer["ack_wait"], consumer["metadata"]["levee.disconnect_grace"]) == (day // 2, "2m0s")
+    bus = json.loads(await node.levee("export", "--json"))["buses"]["orders"]
+    assert (bus["max_age"], bus["attempts"]["max_age"]) == ("8760h0m0s", "7d")
+    assert bus["triggers"]["t"]["delivery"] == {"retryAfterMax": "12h0m0s", "timeout": "PT5S"}
+    assert [one["schedule"] for one in bus["schedules"].values()] == ["0 0 3 * * 0", "@every 168h0m0s"]
+
+
+async def test_the_gateway_stores_those_spellings_in_the_same_way(start):
+    node, bus = await start(), "/v1/buses/orders"
+
+    await node.create(bus, {"max_age": "1y"})
+    await node.create(bus + "/triggers/t", {"sink": "subject:out", "delivery": {"retryAfterMax": "0.5d"}})
+    mistyped = await node.request("PUT", bus, {"maxage": "1d"}, expect=400)
+
+    assert (await node.get(bus))["max_age"] == "8760h0m0s"
+    assert (await node.get(bus + "/triggers/t"))["delivery"] == {"retryAfterMax": "12h0m0s"}
+    assert mistyped.body["detail"].endswith('unknown field "maxage"; did you mean "max_age"?')
+
+
+async def test_the_json_of_the_nats_cli_gives_the_streams_and_consumers_that_it_creates(
+    start, new_node, tmp_path
+):
+    old, new = await start(), new_node("other")
+    new.configure([new])
+    new.start()
+    stream, worker = tmp_path / "stream.json", tmp_path / "worker.json"
+    flags = "--subjects s.> --max-age 1y --dupe-window 500ms --defaults --output"
+    nats_cli(old, "stream", "add", "S", *flags.split(), stream)
+    nats_cli(old, "stream", "add", "--config", stream)
+    nats_cli(old, *"consumer add S w --pull --wait 1500ms --defaults --output".split(), worker)
+    nats_cli(old, "consumer", "add", "S", "--config", worker)
+    info = nats_cli(old, "consumer", "info", "S", "w", "--json")
+
+    assert "its stream does not exist" in await apply(new, info, expect=1)
+    assert await new.levee("apply", "-f", stream) == "stream S: created\n"
+    assert "does not name its stream" in await new.levee("apply", "-f", worker, expect=2)
+    assert await apply(new, info) == "consumer S/w: created\n"
+
+    assert await configs(new) == await configs(old)
+    await new.levee("option", "set", "S", "compression=zstd")
+    assert await apply(new, nats_cli(old, "stream", "info", "S", "--json")) == "stream S: unchanged\n"
+    assert "is ambiguous" in await apply(new, '{"name": "S", "max_age": 604800000}', expect=2)
+    assert 'needs a "name"' in await apply(new, '{"subjects": ["t"]}', expect=2)
 
 
 async def test_an_empty_value_or_an_unopenable_bucket_is_refused(start):
@@ -160,13 +239,16 @@ async def test_an_empty_value_or_an_unopenable_bucket_is_refused(start):
         ("streams: {S: {consumers: {c: {filter_subject: }}}}", "/filter_subject: it has no value"),
         ("streams:\n  S:\n    <<: &shared\n      max_age:\n", "stream S: /max_age: it has no value"),
         ("streams: {S: {options: {compression: }}}", "`levee option unset` removes an option"),
-        ("streams: {S: {subjects: []}}", 'the stream\'s name would replace ["s.>"]'),
-        ("streams: {S: {subjects: null}}", 'the stream\'s name would replace ["s.>"]'),
         ("buses:\n  orders:\n    max_age:\n", "3: bus orders: /max_age: it has no value"),
         ("buckets:\n  b:\n    history:\n", "3: bucket b: /history: it has no value"),
         ("buckets: {b: {history: 0}}", "/history: expected 1 or more"),
         ("buckets: {b: {history: null}}", "/history: expected 1 or more"),
         ("buckets: {new: {history: -1}}", "/history: expected 1 or more"),
+    ]:
+        assert error in await apply(node, text, expect=2), text
+    for text, error in [
+        ("streams: {S: {subjects: []}}", 'the stream\'s name would replace ["s.>"]'),
+        ("streams: {S: {subjects: null}}", 'the stream\'s name would replace ["s.>"]'),
         ("streams: {KV_b: {max_msgs_per_subject: -1}}", "/max_msgs_per_subject: expected 1 or more"),
     ]:
         assert error in await apply(node, text, expect=1), text
@@ -217,7 +299,7 @@ async def test_sizes_object_stores_and_secrets_from_elsewhere(start, sink, tmp_p
     """
 
     monkeypatch.delenv("TOKEN", raising=False)
-    error = await apply(node, text, expect=1)
+    error = await apply(node, text, expect=2)
     assert "f.yaml:9: trigger orders/t: /auth/bearer: environment variable TOKEN is not set" in error
     monkeypatch.setenv("TOKEN", "from-env")
     assert "from-" not in await apply(node, text, "--dry-run") + await apply(node, text)
@@ -291,19 +373,23 @@ async def test_a_dry_run_refuses_what_the_real_run_refuses(start):
         ("streams: {S: {consumers: {c: {max_waiting: 1}}}}", "max waiting can not be updated"),
         ("streams: {S: {consumers: {d: {filter_subject: s.*}}}}", "not unique"),
         ("streams: {S: {consumers: {c: {max_deliver: 2, metadata: {levee.dead_letter: x}}}}}", "no stream"),
-        ("streams: {BUS_b: {max_age: 1h}}\nbuses: {b: {max_age: 2h}}", "bus b sets it differently"),
         ("buses: {b: {subject: 'other.{type}'}}", "while the bus has triggers"),
         ("buses: {c: {stream: NONE}}", "no such stream"),
         ("buses: {b: {types: {t: {schema: {type: string}}}}}", "--force"),
         ("buses: {b: {triggers: {t: {sink: 'subject:out', order: key}}}}", "order can not be changed"),
         ("buses: {c: {triggers: {u: {sink: 'bus:none'}}}}", 'no bus "none"'),
         ("buses: {c: {triggers: {u: {sink: 'http://127.0.0.2/'}}}}", "127.0.0.2 is not allowed"),
-        ("buses: {c: {schedules: {s: {schedule: 61 * * * *, type: t, source: /s}}}}", "/schedule"),
         ("hooks: {h: {bus: b, dialect: github, secrets: ['[redacted]']}}", "{env: NAME}"),
     ]:
-        for flags in (["--dry-run"], []):
-            error = await apply(node, text, *flags, expect=1)
+        for flags, status in [(["--dry-run"], 3), ([], 1)]:
+            error = await apply(node, text, *flags, expect=status)
             assert cause in error and "f.yaml:1: " in error, text
+    for text, cause in [
+        ("streams: {BUS_b: {max_age: 1h}}\nbuses: {b: {max_age: 2h}}", "bus b sets it differently"),
+        ("buses: {c: {schedules: {s: {schedule: 61 * * * *, type: t, source: /s}}}}", "/schedule"),
+    ]:
+        error = await apply(node, text, "--dry-run", expect=2)
+        assert cause in error and "f.yaml:1: " in error, text
     assert await configs(node) == before
 
 

@@ -28,7 +28,7 @@ async def test_an_entry_without_settings_leaves_its_bus_alone(start):
     for entries in ([TEAM, BUS], [BUS, TEAM], [TEAM], [{}]):
         await node.levee(*files(node, *entries))
         assert await node.get("/v1/buses/orders") == BUS
-    assert "described twice" in await node.levee(*files(node, BUS, TEAM, {"max_age": "1d"}), expect=1)
+    assert "described twice" in await node.levee(*files(node, BUS, TEAM, {"max_age": "1d"}), expect=2)
 
     streams = (await node.nats()).jetstream(timeout=TIMEOUT)
     await streams.delete_stream("BUS_orders")
@@ -272,4 +272,4 @@ async def test_an_order_is_kept_or_its_change_is_refused_in_the_plan(node, sink)
         *files(node, {"triggers": {"t": ordered}}), expect=1
     )
     await node.create("/v1/buses/orders/triggers/ordered", ordered)
-    assert "changes the keys" in await node.levee(*files(node, {"bindings": True}), "--dry-run", expect=1)
+    assert "changes the keys" in await node.levee(*files(node, {"bindings": True}), "--dry-run", expect=3)

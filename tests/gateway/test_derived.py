@@ -116,7 +116,7 @@ async def test_a_redriven_event_is_delivered_or_stays_a_dead_letter(node, sink):
     await node.request("DELETE", TRIGGERS + "deleted", expect=204)
     sink.respond = lambda _: 204
 
-    output = await node.levee("redrive", "DEAD_orders")
+    output = await node.levee("redrive", "DEAD_orders", expect=3)
 
     await sink.wait(2, "/fresh")
     assert "only its trigger would take it" in output and "filters do not match" in output
@@ -135,7 +135,7 @@ async def test_an_event_that_a_changed_transform_drops_is_neither_redriven_nor_r
     await node.request("PUT", TRIGGERS + "t", changed, expect=200)
     sink.respond = lambda _: 204
 
-    output = await node.levee("redrive", "DEAD_orders")
+    output = await node.levee("redrive", "DEAD_orders", expect=3)
 
     assert "transform drops" in output and "1 redriven, 0 already redriven, 1 skipped" in output
     assert [delivery.id for delivery in await sink.wait(1, "/new")] == ["1"]

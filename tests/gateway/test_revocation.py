@@ -184,7 +184,7 @@ async def test_an_event_that_the_author_may_not_read_is_neither_resent_nor_redri
     await node.reload(top=accounts("{subscribe: {deny: bus.orders.secret}}"))
 
     assert "may not read" in await node.levee("trace", "orders", "1", "--resend", "t", *login, expect=1)
-    assert "may not read" in await node.levee("redrive", "DEAD_orders", *login)
+    assert "may not read" in await node.levee("redrive", "DEAD_orders", *login, expect=3)
     assert len(await letters()) == 1
 
 

@@ -72,7 +72,7 @@ def test_a_dry_run_refuses_what_the_server_does(servers):
         tried = apply(node, streams, "--dry-run")
         assert node.names() == before
         real = apply(node, streams)
-        assert (tried.returncode, real.returncode) == (1, 1), streams
+        assert (tried.returncode, real.returncode) == (3, 1), streams
         assert tried.stderr == real.stderr
 
     assert apply(node, {"X": {"max_bytes": "900MB"}}).returncode == 0
@@ -84,7 +84,7 @@ def test_every_server_tries_the_placement(cluster, name):
     for node in cluster:
         assert apply(node, {name: {"replicas": 3, "options": {"partitions": 2}}}, "--dry-run").stderr == ""
         tried = apply(node, {name: {"placement": {"tags": ["moon"]}}}, "--dry-run")
-        assert (tried.returncode, tried.stdout) == (1, "") and "no suitable peers" in tried.stderr
+        assert (tried.returncode, tried.stdout) == (3, "") and "no suitable peers" in tried.stderr
     assert cluster[0].names(name) == []
 
 
@@ -96,9 +96,9 @@ def test_a_dry_run_of_option_changes_nothing(node, name):
         ("set", ["compression=zstd"], 0, "Would set compression=zstd"),
         ("unset", ["compression"], 0, "Would remove compression"),
         ("set", ["--consumer", "C", "max_deliver=3"], 0, "Would set max_deliver=3"),
-        ("set", ["--consumer", "C", "key=token:2"], 1, "levee.key"),
-        ("set", ["sync_site=west"], 1, "site"),
-        ("set", ["partitions=2"], 1, "no consumers"),
+        ("set", ["--consumer", "C", "key=token:2"], 3, "levee.key"),
+        ("set", ["sync_site=west"], 3, "site"),
+        ("set", ["partitions=2"], 3, "no consumers"),
     ]:
         done = levee(node, "option", command, name, *arguments, "--dry-run")
         assert done.returncode == code and text in done.stdout + done.stderr, done

@@ -147,23 +147,23 @@ def test_mistakes_are_explained_and_change_nothing(node, name, capsys):
     node.create(name, metadata=keys(diverged_from="S", owner="me"))
     node.api(**worker(name))
 
-    for words, reason in [
-        ("set sync-site=west", "did you mean sync_site?"),
-        ("unset compresion", "did you mean compression?"),
-        ("set sync_site=west", "not among the remotes"),
-        ("set sync_site=", "has no value"),
-        ("set C dead_letter=d", "expected NAME=VALUE"),
-        ("set dead_letter=d", "name one with --consumer"),
-        ("set --consumer C compression=s2", "leave out --consumer"),
-        ("set --consumer D dead_letter=d", "there is no consumer D"),
-        ("set --consumer C key=token:1", "can not be updated"),
-        ("set kafka.cleanup.policy=compcat", "takes delete or compact"),
-        ("set kafka.retention.ms=1", "Kafka's tools"),
-        ("set compression=s2 compression=zstd", "twice"),
-        ("unset diverged_from", "the server maintains it"),
+    for words, status, reason in [
+        ("set sync-site=west", 2, "did you mean sync_site?"),
+        ("unset compresion", 2, "did you mean compression?"),
+        ("set sync_site=west", 1, "not among the remotes"),
+        ("set sync_site=", 2, "has no value"),
+        ("set C dead_letter=d", 2, "expected NAME=VALUE"),
+        ("set dead_letter=d", 2, "name one with --consumer"),
+        ("set --consumer C compression=s2", 2, "leave out --consumer"),
+        ("set --consumer D dead_letter=d", 1, "there is no consumer D"),
+        ("set --consumer C key=token:1", 1, "can not be updated"),
+        ("set kafka.cleanup.policy=compcat", 2, "takes delete or compact"),
+        ("set kafka.retention.ms=1", 2, "Kafka's tools"),
+        ("set compression=s2 compression=zstd", 2, "twice"),
+        ("unset diverged_from", 2, "the server maintains it"),
     ]:
         verb, *rest = words.split()
-        node.levee("option", verb, name, *rest, expect=1)
+        node.levee("option", verb, name, *rest, expect=status)
         assert reason in capsys.readouterr().out, words
     wrong = keys(keep_options="yes")
     assert node.refusal(f"STREAM.UPDATE.{name}", **own(name, metadata=wrong))["err_code"] == 10052

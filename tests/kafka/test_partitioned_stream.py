@@ -174,7 +174,7 @@ def test_a_dry_run_predicts_what_the_real_run_does(alone, name, capsys):
 
     assert alone.count(name) == kept
     for metadata, reason in [(split(2), "can only grow"), (split(key="token:1"), "can not change")]:
-        printed = apply(alone, name, {"metadata": metadata}, "--dry-run", expect=1)
+        printed = apply(alone, name, {"metadata": metadata}, "--dry-run", expect=3)
         assert reason in printed + capsys.readouterr().out
     exported = json.loads(alone.levee("export", "--json"))["streams"]
     assert [stream for stream in exported if stream.startswith(name)] == [name]
@@ -205,7 +205,7 @@ def test_a_purge_and_a_redrive_cover_the_reachable_partitions_and_name_the_other
     homes = {name: node.leader(name, cluster) for name in node.names("logs")}
     next(home for home in homes.values() if home is not node).kill()
 
-    summary, complaint = node.levee("redrive", "logs", "--republish", expect=1), capsys.readouterr().out
+    summary, complaint = node.levee("redrive", "logs", "--republish", expect=3), capsys.readouterr().out
     description = node.refusal("STREAM.PURGE.logs")["description"]
 
     assert f"{sum(home.running for home in homes.values())} skipped" in summary, complaint

@@ -133,8 +133,9 @@ def test_an_invalid_policy_is_refused(node, name, capsys):
     node.create(name)
     node.api(**worker(name))
 
+    node.levee("option", "set", name, "max_deliver=3", expect=2)
+    assert "or use consumer.max_deliver" in capsys.readouterr().out
     for words, reason in [
-        ("max_deliver=3", "or use consumer.max_deliver"),
         ("consumer.max_deliver=0", 'levee.consumer.max_deliver is "0"'),
         ("consumer.nak_delays=1s,,2s", "durations"),
         (f"consumer.dead_letter={name}.dead", "their own dead letters"),

@@ -144,7 +144,7 @@ async fn a_single_server_reports_corruption_without_a_good_copy_everywhere() -> 
     let (code, output) = scrub(&cluster, &["--json"]).await?;
 
     let document: Value = serde_json::from_str(&output)?;
-    ensure!(code == 4 && document["result"] == "unrepaired", "{code}: {output}");
+    ensure!(code == 3 && document["result"] == "unrepaired", "{code}: {output}");
     let problem = json!({
         "account": "$G", "stream": "ORDERS", "kind": "corrupt", "sequences": [[7, 7]], "outcome": "no_good_copy"
     });
@@ -162,7 +162,7 @@ async fn a_single_server_reports_corruption_without_a_good_copy_everywhere() -> 
         assert_eq!(node.monitoring(&format!("/healthz?{probe}")).await?["status"], "ok", "{probe}");
     }
     ensure!(node.metric("levee_corruption_unresolved").await? > 0.5);
-    expect(&cluster, &["--status"], 4, &["sequence 7: no good copy"]).await?;
+    expect(&cluster, &["--status"], 3, &["sequence 7: no good copy"]).await?;
     expect(&cluster, &["OTHER"], 0, &[]).await?;
     expect(&cluster, &["NONE"], 1, &["stream not found"]).await?;
     expect(&cluster, &["OTHER", "--account", "NONE"], 1, &["stream not found"]).await?;
@@ -194,7 +194,7 @@ async fn a_pass_obeys_its_rate_can_be_stopped_and_is_remembered_across_a_restart
     })
     .await?;
     ensure!(verified as f64 / 1_048_576.0 < began.elapsed().as_secs_f64() + 1.2, "{verified} bytes");
-    expect(&cluster, &[], 5, &["another requested pass"]).await?;
+    expect(&cluster, &[], 3, &["another requested pass"]).await?;
     expect(&cluster, &["--stop"], 0, &["stopped at"]).await?;
     assert_eq!(status(&client).await?[0]["last_completed"], Value::Null);
 
@@ -227,7 +227,7 @@ async fn corrupt_and_silently_altered_replicas_are_repaired_from_the_quorum() ->
     create(&client, "PAIR", 2, 3).await?;
     expect(&cluster, &[], 0, &[]).await?;
     cluster.stop(2).await?;
-    expect(&cluster, &[], 5, &["not checked: it is offline", "was not compared with server"]).await?;
+    expect(&cluster, &[], 3, &["not checked: it is offline", "was not compared with server"]).await?;
 
     ensure!(alter(cluster.node(2).store(), "EVENTS", 23, UNDETECTABLE)?);
     cluster.start(2)?;
@@ -240,7 +240,7 @@ async fn corrupt_and_silently_altered_replicas_are_repaired_from_the_quorum() ->
         &format!("{flipped}: stream '$G > ORDERS': corrupt data at sequence 4: repaired")[..],
         &format!("{altered}: stream '$G > EVENTS': replicas differ at sequence 23: repaired (rebuilt from "),
     ];
-    expect(&cluster, &[], 3, &repairs).await?;
+    expect(&cluster, &[], 3, &[&repairs[..], &["none remains"]].concat()).await?;
     wait_until_healthy(&cluster).await?;
     expect(&cluster, &[], 0, &[]).await?;
     ensure!(cluster.node(2).metric("levee_scrub_mismatches_total").await? > 0.5);
@@ -255,8 +255,8 @@ async fn corrupt_and_silently_altered_replicas_are_repaired_from_the_quorum() ->
     cluster.start(holder)?;
     cluster.ready().await?;
     wait_until_healthy(&cluster).await?;
-    expect(&cluster, &["PAIR"], 4, &["replicas differ at sequence 2: no quorum agrees"]).await?;
-    expect(&cluster, &["--status"], 4, &["no quorum agrees"]).await
+    expect(&cluster, &["PAIR"], 3, &["replicas differ at sequence 2: no quorum agrees"]).await?;
+    expect(&cluster, &["--status"], 3, &["no quorum agrees"]).await
 }
 
 #[tokio::test]

@@ -135,11 +135,16 @@ impl Deployment {
 }
 
 /// Repeats a command until it exits with one of `codes`, as the manual tells an operator to. Returns its output.
-pub(crate) async fn insist(mut command: Command, codes: &[i32]) -> Result<String> {
+pub(crate) async fn insist(command: Command, codes: &[i32]) -> Result<String> {
+    insist_until(command, |output| output.code.is_some_and(|code| codes.contains(&code))).await
+}
+
+/// Like [`insist`], for a command whose exit status does not say enough.
+pub(crate) async fn insist_until(mut command: Command, is_done: impl Fn(&Output) -> bool) -> Result<String> {
     let began = Instant::now();
     loop {
         let output = Output::of(&mut command).await?;
-        if output.code.is_some_and(|code| codes.contains(&code)) {
+        if is_done(&output) {
             return Ok(output.stdout);
         }
         if began.elapsed() > STALL_MAX {

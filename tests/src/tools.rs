@@ -80,12 +80,20 @@ pub fn nats_server() -> Option<Program> {
 /// # Errors
 /// When it can not be started or fails, with everything it printed.
 pub async fn output(command: &mut tokio::process::Command) -> Result<String> {
+    output_with_status(command, 0).await
+}
+
+/// Like [`output`], for a command that must exit with `status`.
+///
+/// # Errors
+/// When it can not be started or has another status, with everything it printed.
+pub async fn output_with_status(command: &mut tokio::process::Command, status: i32) -> Result<String> {
     command.stdin(std::process::Stdio::null()).kill_on_drop(true);
     let shown = format!("{:?}", command.as_std());
     let done = command.output().await.with_context(|| format!("run {shown}"))?;
     let printed = String::from_utf8_lossy(&done.stdout).into_owned();
     let complained = String::from_utf8_lossy(&done.stderr);
-    if !done.status.success() {
+    if done.status.code() != Some(status) {
         bail!("{shown} ended with {}:\n{printed}\n{complained}", done.status);
     }
     Ok(printed + &complained)

@@ -25,7 +25,7 @@ async fn a_scrub_finds_missing_and_corrupt_objects_and_skip_removes_only_their_m
 
     let good = store.read(small)?;
     store.delete(small)?;
-    expect(&["scrub"], 4, "is missing from the object store").await?;
+    expect(&["scrub"], 3, "is missing from the object store").await?;
     stream.reports("see `levee skip`").await?;
     store.stop()?;
     expect(&["skip", "S", "--yes"], 1, "may still exist").await?;
@@ -37,7 +37,7 @@ async fn a_scrub_finds_missing_and_corrupt_objects_and_skip_removes_only_their_m
     let mut flipped = store.read(large)?;
     flipped[3 << 19] ^= 1;
     store.write(large, &flipped)?;
-    expect(&["scrub", "--tier"], 4, "frame 1 fails its checksum").await?;
+    expect(&["scrub", "--tier"], 3, "frame 1 fails its checksum").await?;
     let skipped: Value = serde_json::from_str(&expect(&["skip", "S", "--yes", "--json"], 0, "lost").await?)?;
 
     let bounds = |range: &Value| Some(range["first"].as_u64()?..=range["last"].as_u64()?);

@@ -35,7 +35,7 @@ async fn no_outage_is_taken_for_a_loss() -> Result<()> {
     let good = store.read(&name)?;
     store.delete(&name)?;
     let (code, output) = run(&tiered.cluster, 0, &["scrub"]).await?;
-    ensure!(code == 4, "{output}");
+    ensure!(code == 3, "{output}");
     store.write(&name, &good)?;
 
     for outage in OUTAGES {

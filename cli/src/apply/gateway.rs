@@ -1,6 +1,6 @@
 //! The event gateway's routes, over a NATS connection.
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, anyhow};
 use levee_client::{Client, Error};
 use levee_events::Invalid;
 use levee_events::resource::Bus;
@@ -8,6 +8,8 @@ use levee_gateway::over_nats::{CHECK_SINKS, Request, Response, SEPARATE_ATTEMPTS
 use levee_protocol::api::code;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
+
+use crate::exit::Exit;
 
 /// How often a write is tried that loses to concurrent ones. Each of those succeeds, so few tries are needed.
 const WRITE_TRIES_MAX: usize = 16;
@@ -100,7 +102,9 @@ pub(crate) fn accepted(response: Option<Response>) -> anyhow::Result<Value> {
     {
         Response { status: 200..300, body } => Ok(body),
         Response { status, body } => {
-            bail!("{} (status {status})", body["detail"].as_str().unwrap_or("refused"))
+            let error = anyhow!("{} (status {status})", body["detail"].as_str().unwrap_or("refused"));
+            // An outage is no finding, even of a dry run.
+            Err(if status >= 500 { Exit::Failed.error(error) } else { error })
         }
     }
 }

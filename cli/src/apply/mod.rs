@@ -28,12 +28,13 @@ use similar::algorithms::{Capture, Compact, Replace, myers};
 
 use self::dropped::Dropped;
 pub(crate) use self::export::Export;
-use self::file::Described;
+use self::file::{Described, Wanted};
 use self::plan::{Flags, Plan, Step};
 use self::schedule::Schedule;
 use crate::connection::AccountConnection;
+use crate::exit::{Exit, OrInvalid as _};
 use crate::progress::confirm;
-use crate::table::{print, printable};
+use crate::table::{print, print_json, printable};
 
 /// The unchanged lines that a difference shows around a change.
 const CONTEXT_LINES: usize = 2;
@@ -41,10 +42,11 @@ const CONTEXT_LINES: usize = 2;
 /// Create or update the streams, consumers, buckets, object stores and gateway resources of a file.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Apply {
-    /// A YAML or JSON file as `levee export` writes it, or Knative manifests; `-` is standard input. May be repeated.
+    /// A YAML or JSON file as `levee export` writes it, the JSON of `nats stream add --config`, or Knative manifests; `-` is standard
+    /// input. May be repeated.
     #[arg(short, long = "file", value_name = "FILE", required = true)]
     files: Vec<PathBuf>,
-    /// Show the differences, the messages that lower limits would remove, and the first refusal. Change nothing.
+    /// Show the differences, the messages that lower limits would remove, and the first refusal, which exits with 3. Change nothing.
     #[arg(long)]
     dry_run: bool,
     /// Replace the schemas of event types even if they reject events that were valid.
@@ -56,6 +58,9 @@ pub(crate) struct Apply {
     /// Do not ask before messages, a transform or a schema are removed, or before a change that cannot be undone.
     #[arg(short, long)]
     yes: bool,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
     #[command(flatten)]
     connection: AccountConnection,
 }
@@ -76,7 +81,16 @@ enum Target {
 
 impl std::fmt::Display for Target {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (kind, parent, name) = match self {
+        let (kind, parent, name) = self.parts();
+        let parent = parent.map(|parent| format!("{}/", parent.escape_debug())).unwrap_or_default();
+        write!(out, "{kind} {parent}{}", name.escape_debug())
+    }
+}
+
+impl Target {
+    /// Its kind, the stream or bus that it belongs to, and its name.
+    const fn parts(&self) -> (&'static str, Option<&String>, &String) {
+        match self {
             Self::Stream(name) => ("stream", None, name),
             Self::Bucket(name) => ("bucket", None, name),
             Self::ObjectStore(name) => ("object store", None, name),
@@ -86,13 +100,9 @@ impl std::fmt::Display for Target {
             Self::Trigger { bus, name } => ("trigger", Some(bus), name),
             Self::Hook(name) => ("hook", None, name),
             Self::Schedule { bus, name } => ("schedule", Some(bus), name),
-        };
-        let parent = parent.map(|parent| format!("{}/", parent.escape_debug())).unwrap_or_default();
-        write!(out, "{kind} {parent}{}", name.escape_debug())
+        }
     }
-}
 
-impl Target {
     /// Whether this is a bus without settings, as a file needs it for its triggers. That creates a bus, and changes none.
     fn is_only_named(&self, spec: &Value) -> bool {
         matches!(self, Self::Bus(_)) && spec.as_object().is_some_and(serde_json::Map::is_empty)
@@ -129,13 +139,30 @@ impl Apply {
     }
 
     async fn apply(self) -> anyhow::Result<()> {
-        let wanted = file::read(&self.files)?;
+        let wanted = file::read(&self.files).or_invalid()?;
         let client = self.connection.client("levee apply").await?;
+        let mut items = Vec::new();
+        let result = self.apply_all(&client, &wanted, &mut items).await;
+        // A run that stops halfway has changed something.
+        if self.json {
+            let error = result.as_ref().err().map(crate::describe);
+            print_json(&json!({"dry_run": self.dry_run, "items": items, "error": error}))?;
+        }
+        result
+    }
+
+    /// `items` gets the entries for `--json`.
+    async fn apply_all(
+        &self,
+        client: &Client,
+        wanted: &Wanted,
+        items: &mut Vec<Value>,
+    ) -> anyhow::Result<()> {
         let flags = Flags { dry_run: self.dry_run, force: self.force };
         // Everything is planned before anything is changed.
-        let (mut plan, mut steps) = (Plan::new(&client, flags).await?, Vec::new());
+        let (mut plan, mut steps) = (Plan::new(client, flags).await?, Vec::new());
         let mut planned = Ok(());
-        for (target, described) in &wanted {
+        for (target, described) in wanted {
             match Self::plan(&mut plan, target, described).await {
                 Ok(step) => steps.push((target, described, step)),
                 Err(error) => {
@@ -148,20 +175,20 @@ impl Apply {
             let mut refusal = plan.refusal().await;
             for (index, (target, described, mut step)) in steps.into_iter().enumerate() {
                 if let Some((_, error)) = refusal.take_if(|(refused, _)| *refused == index) {
-                    return Err(described.origin.explain(target, error));
+                    return Err(found_in_dry_run(described.origin.explain(target, error)));
                 }
                 author::predict(&mut step, self.take_over);
-                print(&self.report(target, &step)?);
+                self.report(target, &step, items)?;
             }
-            return planned;
+            return planned.map_err(found_in_dry_run);
         }
         planned?;
         self.confirm_irreversible(steps.iter().map(|(target, _, step)| (*target, step)))?;
         for (target, Described { spec, origin }, mut step) in steps {
-            self.write(&client, target, spec, &mut step)
+            self.write(client, target, spec, &mut step)
                 .await
                 .map_err(|error| origin.explain(target, error))?;
-            print(&self.report(target, &step)?);
+            self.report(target, &step, items)?;
         }
         Ok(())
     }
@@ -191,9 +218,24 @@ impl Apply {
         confirm(&format!("{lines}Continue?"), self.yes || lines.is_empty())
     }
 
-    /// The lines that are printed for a target.
-    fn report(&self, target: &Target, step: &Step) -> anyhow::Result<String> {
-        let Step { before, after, notes, request, .. } = step;
+    /// Prints the lines for a target, or adds its entry to `items`.
+    fn report(&self, target: &Target, step: &Step, items: &mut Vec<Value>) -> anyhow::Result<()> {
+        let Step { before, after, request, .. } = step;
+        let verb = if self.dry_run { "would remove" } else { "removes" };
+        let dropped = target.dropped(step).into_iter().map(|setting| format!("this {verb} {setting}"));
+        let notes: Vec<String> = dropped.chain(step.notes.iter().cloned()).collect();
+        if self.json {
+            let (kind, parent, name) = target.parts();
+            let change = match before {
+                None => "create",
+                Some(_) if step.is_changed => "update",
+                Some(_) => "none",
+            };
+            items.push(json!({
+                "kind": kind, "parent": parent, "name": name, "change": change, "before": before, "after": after, "notes": notes,
+            }));
+            return Ok(());
+        }
         let has_secrets = request.as_ref().is_some_and(|spec| secrets::redacted(spec) != *spec);
         let outcome = match (before, self.dry_run) {
             (Some(_), _) if !step.is_changed && has_secrets => "unchanged, unless its secrets differ",
@@ -207,10 +249,9 @@ impl Apply {
         if self.dry_run && before.as_ref() != Some(after) {
             report += &difference(before.clone(), after.clone())?;
         }
-        let verb = if self.dry_run { "would remove" } else { "removes" };
-        let dropped = target.dropped(step).into_iter().map(|setting| format!("this {verb} {setting}"));
-        report.extend(dropped.chain(notes.iter().cloned()).map(|note| format!("  ! {}\n", printable(&note))));
-        Ok(report)
+        report.extend(notes.iter().map(|note| format!("  ! {}\n", printable(note))));
+        print(&report);
+        Ok(())
     }
 
     /// Carries out a step, and adds what only its result shows. `entry` is what the files say of the target.
@@ -264,11 +305,17 @@ pub(crate) async fn try_metadata(
     let options = Flags { dry_run: true, force: false };
     let (mut plan, mut target) = (Plan::new(client, options).await?, Target::Stream(stream.to_owned()));
     if let Some(name) = consumer {
-        plan.add(&target, &json!({})).await?;
         target = Target::Consumer { stream: stream.to_owned(), name: name.to_owned() };
     }
-    plan.add(&target, &json!({ "metadata": metadata })).await?;
-    plan.refusal().await.map_or(Ok(()), |(_, error)| Err(error))
+    plan.add(&target, &json!({ "metadata": metadata })).await.map_err(found_in_dry_run)?;
+    plan.refusal().await.map_or(Ok(()), |(_, error)| Err(found_in_dry_run(error)))
+}
+
+/// An error of a dry run's plan is what the run has found, unless a server could not answer.
+fn found_in_dry_run(error: anyhow::Error) -> anyhow::Error {
+    let cause = error.downcast_ref::<levee_client::Error>();
+    let is_unanswered = cause.is_some_and(|cause| cause.api().is_none_or(|error| error.code == 503));
+    if is_unanswered { error } else { Exit::Problem.error(error) }
 }
 
 /// The changed lines of the two as YAML, with some context.

@@ -5,13 +5,14 @@ use std::process::ExitCode;
 
 use levee_auth::users::Secret;
 use levee_config::Config;
+use serde_json::json;
 
 use super::directory::{ACCOUNTS, CONFIGURATION, ClusterDir, Member};
 use super::load::{self, Loaded, ServerFiles};
 use super::{contexts, steps};
-use crate::EXIT_PROBLEMS;
 use crate::check::{self, Finding, Verdict};
-use crate::table::{self, print};
+use crate::exit::Exit;
+use crate::table::{self, print, print_json};
 
 const FILES: &str = "configuration";
 
@@ -19,22 +20,28 @@ const FILES: &str = "configuration";
 #[derive(Default)]
 struct Report<'a>(Vec<(Finding, Vec<&'a str>)>);
 
-pub(super) fn run(dir: &ClusterDir) -> ExitCode {
+pub(super) fn run(dir: &ClusterDir, json: bool) -> anyhow::Result<ExitCode> {
     let mut report = Report::default();
     match dir.common_accounts() {
         Ok(_) => check_all(dir, &mut report),
         Err(error) => report.add(None, Verdict::Failed.of("accounts", crate::describe(&error))),
     }
-    let has_failed = report.0.iter().any(|(finding, _)| finding.result == Verdict::Failed);
-    let rows = report.0.into_iter().map(|(Finding { check, result, detail }, servers)| {
-        [check.to_owned(), result.label().to_owned(), servers.join(","), detail]
-    });
-    print(&table::render(["CHECK", "RESULT", "SERVERS", "DETAIL"], rows));
-    if has_failed {
-        return EXIT_PROBLEMS.into();
+    let result = report.0.iter().map(|(finding, _)| finding.result).max().unwrap_or(Verdict::Ok);
+    if json {
+        let checks = report.0.into_iter().map(|(Finding { check, result, detail }, servers)| {
+            json!({"check": check, "result": result, "servers": servers, "detail": detail})
+        });
+        print_json(&json!({"result": result, "checks": Vec::from_iter(checks)}))?;
+    } else {
+        let rows = report.0.into_iter().map(|(Finding { check, result, detail }, servers)| {
+            [check.to_owned(), result.label().to_owned(), servers.join(","), detail]
+        });
+        print(&table::render(["CHECK", "RESULT", "SERVERS", "DETAIL"], rows));
+        if result != Verdict::Failed {
+            print(&format!("\n{}", steps::all(dir, None)));
+        }
     }
-    print(&format!("\n{}", steps::all(dir, None)));
-    ExitCode::SUCCESS
+    Ok(Exit::problem_if(result == Verdict::Failed))
 }
 
 fn check_all<'a>(dir: &'a ClusterDir, report: &mut Report<'a>) {

@@ -17,6 +17,7 @@ use tokio::time::{sleep, timeout};
 
 use super::ports::Ports;
 use super::{READY_WITHIN, is_healthy};
+use crate::table::print_json;
 
 const MESSAGE_BYTES_MAX: u64 = 64 << 10;
 /// The running process copies no logs while it waits for a request.
@@ -39,7 +40,12 @@ pub(super) enum Request {
         targets: Vec<String>,
     },
     /// List the servers of the running `levee dev`.
-    Status,
+    Status {
+        /// Print JSON.
+        #[arg(long)]
+        #[serde(skip)]
+        json: bool,
+    },
 }
 
 /// All nodes after the request, or why it failed.
@@ -86,6 +92,9 @@ impl Request {
         if let Self::Kill { targets } | Self::Start { targets } = &self {
             nodes.retain(|node| node.is_among(targets));
         }
+        if matches!(self, Self::Status { json: true }) {
+            return Ok(print_json(&serde_json::json!({ "servers": nodes }))?);
+        }
         for node in nodes {
             println!("{node}");
         }
@@ -109,7 +118,7 @@ impl Request {
 /// A node of a cluster without a quorum can't become healthy, so it is not waited for.
 async fn wait_until_healthy(dir: &Path, targets: &[String]) -> anyhow::Result<Vec<NodeStatus>> {
     loop {
-        let nodes = Request::Status.send(dir).await?;
+        let nodes = Request::Status { json: false }.send(dir).await?;
         let mut is_ready = true;
         for node in nodes.iter().filter(|node| node.is_among(targets)) {
             ensure!(node.pid.is_some(), "server {} exited; the output of `levee dev` says why", node.name);

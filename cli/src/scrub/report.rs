@@ -1,7 +1,6 @@
-//! The text that `levee scrub` prints, and its exit status.
+//! The text that `levee scrub` prints.
 
 use std::fmt::Write as _;
-use std::process::ExitCode;
 
 use indicatif::{HumanBytes, HumanCount};
 use levee_protocol::api::scrub::{PassState, Problem, ProblemKind, ScrubPass, ServerScrub};
@@ -38,15 +37,6 @@ impl Verdict {
         } else {
             Self::Clean
         }
-    }
-
-    pub(super) fn exit_code(self) -> ExitCode {
-        ExitCode::from(match self {
-            Self::Clean => 0,
-            Self::Repaired => 3,
-            Self::Unrepaired => 4,
-            Self::Incomplete => 5,
-        })
     }
 }
 

@@ -35,7 +35,7 @@ pub(super) async fn migrate(source: &Cluster, target: &Cluster, flags: &[&str]) 
 
 #[derive(Debug)]
 pub(super) struct Ended {
-    code: Option<i32>,
+    pub(super) code: Option<i32>,
     stdout: String,
     pub(super) stderr: String,
 }

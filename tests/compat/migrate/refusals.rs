@@ -42,7 +42,8 @@ async fn conflicts_and_bad_flags_are_refused_before_anything_changes() -> Result
     run(&["--once", "--stream", "ABSENT"]).await?.failed("the source has no stream ABSENT")?;
     run(&["--once", "--stream", "FREE", "--replicas", "3"]).await?.failed("needs 3 replicas")?;
     run(&["--cutover", "--stream", "FREE"]).await?.failed("pass --yes")?;
-    run(&["--once", "--from-context", "absent.json"]).await?.failed("the source")?;
+    let invalid = run(&["--once", "--from-context", "absent.json"]).await?;
+    assert!(invalid.code == Some(2) && invalid.stderr.contains("absent.json does not exist"), "{invalid:?}");
     migrate(&pair.subject, &pair.subject, &["--once"])
         .await?
         .failed("already has a stream with this name")?;

@@ -3,17 +3,15 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use levee_tests::sites::Side;
+use levee_tests::sites::{Output, Side};
 use rand::RngExt as _;
 use serde_json::Value;
 
 use super::Operator;
 use crate::application::{ACCOUNTS, LOCAL};
-use crate::deployment::{MACHINES, SIDES, insist};
+use crate::deployment::{MACHINES, SIDES, insist, insist_until};
 
 const SYNC_SITE: &str = "levee.sync_site";
-/// The exit status of `levee scrub` if it found corruption and none remains.
-const REPAIRED: i32 = 3;
 
 impl Operator {
     pub(crate) async fn protect(&self) -> Result<()> {
@@ -155,7 +153,9 @@ impl Operator {
     /// A flipped bit fails a checksum, so it does not explain replicas that differ.
     pub(super) async fn scrub(&mut self, side: Side) -> Result<()> {
         let _no_temporary_stream = self.load.churn.lock().await;
-        let report = insist(self.sites.levee(side, "SYS", "scrub --tier"), &[0, REPAIRED]).await?;
+        let is_intact =
+            |output: &Output| output.code == Some(0) || output.stdout.contains("and none remains");
+        let report = insist_until(self.sites.levee(side, "SYS", "scrub --tier"), is_intact).await?;
         self.has_rot[side as usize] = false;
         ensure!(!report.contains("replicas differ"), "{report}");
         self.sites[side].wait_until_healthy().await

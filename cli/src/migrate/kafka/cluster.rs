@@ -11,6 +11,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::survey::Seen;
+use crate::exit::{Exit, OrInvalid as _};
 use crate::migrate::reader::Batch;
 use crate::migrate::side::Transient;
 use crate::migrate::source::TURN;
@@ -31,8 +32,10 @@ pub(super) struct Cluster {
 
 impl Cluster {
     pub(super) fn new(options: &Migrate) -> anyhow::Result<Self> {
-        ensure!(options.streams.is_empty(), "select Kafka's topics with --topic, not --stream");
-        let client = remote_kafka::Cluster::new(&properties(&options.source)?).context("the source")?;
+        Exit::Invalid
+            .ensure(options.streams.is_empty(), "select Kafka's topics with --topic, not --stream")?;
+        let properties = properties(&options.source).or_invalid()?;
+        let client = remote_kafka::Cluster::new(&properties).context("the source").or_invalid()?;
         Ok(Self { client: Arc::new(client), topics: options.topics.as_slice().into() })
     }
 
