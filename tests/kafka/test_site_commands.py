@@ -410,6 +410,15 @@ def test_without_streams_only_a_site_that_protects_is_ready(servers):
     assert "no standby to promote" in site(east, "drill", expect=3)
 
 
+def test_a_site_that_excludes_every_stream_is_not_ready(servers):
+    east, west = servers.start_sites()
+    east.create("orders")
+
+    site(west, "protect", "--yes", "--exclude", "orders")
+
+    assert "no standby to promote" in site(west, "drill", expect=3)
+
+
 def test_the_plan_of_protect_takes_partitions_for_one_stream_and_finds_real_overlaps(servers):
     east, west = servers.start_sites()
     for name in ("clicks", "views"):

@@ -116,6 +116,7 @@ impl Rehearsal<'_> {
         }
         // After a failover both sites have the rule, but then this one has the streams.
         report.awaits_streams = self.streams.is_empty()
+            && report.streams.is_empty()
             && sites.iter().any(|here| protect::has_rule(here, self.from))
             && sites.iter().all(|here| here.own_streams().next().is_none());
         Ok(report)
