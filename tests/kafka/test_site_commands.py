@@ -9,6 +9,7 @@ import nats
 import pytest
 from support import sites
 from support.brokers import until
+from support.harness import free_port
 from support.kafka_nodes import Node
 from support.sites import site
 from test_moved_clients import FROM_EAST, MOVE, is_writable, login, moved_to, operate
@@ -417,6 +418,26 @@ def test_a_site_that_excludes_every_stream_is_not_ready(servers):
     site(west, "protect", "--yes", "--exclude", "orders")
 
     assert "no standby to promote" in site(west, "drill", expect=3)
+
+
+def test_with_several_links_the_status_counts_an_account_without_standbys(servers):
+    blocks = sites.links(servers.directory, {"east": ["e1"], "west": ["w1"]})
+    north = f"{{ site: north, urls: ['quic://127.0.0.1:{free_port()}'] }}"
+    blocks["w1"] = blocks["w1"].replace("}]", f"}}, {north}]")
+    east, west = nodes = [Node(servers.directory, name) for name in blocks]
+    for node, name in zip(nodes, ("east", "west"), strict=True):
+        block = blocks[node.name].replace("urls:", "accounts: [SHOP, EMPTY], urls:")
+        node.configure([node], top=ACCOUNTS, levee=block, jetstream=f"domain: {name}")
+        node.start()
+        servers.all.append(node)
+        node.ready()
+    until(lambda: is_linked(west, *SYSTEM))
+    for user in ("shop", "empty"):
+        east.api("STREAM.CREATE.orders", user, name="orders", subjects=["orders.>"])
+
+    site(west, "protect", *FROM_EAST, "--user", "shop", "--password", "pw")
+
+    assert "NOT READY to take over from east: 1 of 2" in site(west, "status", *SYSTEM)
 
 
 def test_the_plan_of_protect_takes_partitions_for_one_stream_and_finds_real_overlaps(servers):

@@ -26,6 +26,8 @@ pub(super) struct Accounts {
     pub(super) without_jetstream: Vec<Snapshot>,
     /// Names the accounts that were left out.
     pub(super) notes: Vec<String>,
+    /// The links of each of `snapshots`, in their order. Empty for the user's own account.
+    links: Vec<AccountLinks>,
 }
 
 /// Which accounts a command acts on.
@@ -63,7 +65,12 @@ impl Accounts {
         let read = async |account: &str| {
             Snapshot::read(Api::new(client.clone(), connection.timeout(), account)).await
         };
-        let only = |own| Self { snapshots: vec![own], without_jetstream: Vec::new(), notes: Vec::new() };
+        let only = |own| Self {
+            snapshots: vec![own],
+            without_jetstream: Vec::new(),
+            notes: Vec::new(),
+            links: Vec::new(),
+        };
         let (all, without_jetstream) = match scope {
             Scope::Own => return read("").await.map(only),
             Scope::All => list(&client).await?,
@@ -81,9 +88,7 @@ impl Accounts {
         {
             return read("").await.map(only);
         }
-        let concerns_site = |links: &AccountLinks| {
-            links.linked.iter().chain(&links.follows).any(|site| from.is_none_or(|from| from == site))
-        };
+        let concerns_site = |links: &AccountLinks| concerns(links, from);
         let (listed, others): (Vec<_>, Vec<_>) = all.into_iter().partition(concerns_site);
         let link = from.map_or_else(|| "any link".to_owned(), |from| format!("a link to {from}"));
         ensure!(!listed.is_empty(), "no account with JetStream is listed in {link}");
@@ -109,7 +114,19 @@ impl Accounts {
             names.join(", ")
         );
         let notes = (!others.is_empty()).then_some(note).into_iter().collect();
-        Ok(Self { snapshots, without_jetstream, notes })
+        Ok(Self { snapshots, without_jetstream, notes, links: listed })
+    }
+
+    /// Those that [`Self::connect`] would have chosen for this other site.
+    pub(super) fn concerning(&self, from: &str) -> Vec<&Snapshot> {
+        let is_concerned =
+            |index: usize| self.links.get(index).is_none_or(|links| concerns(links, Some(from)));
+        self.snapshots
+            .iter()
+            .enumerate()
+            .filter(|(index, _)| is_concerned(*index))
+            .map(|(_, here)| here)
+            .collect()
     }
 
     /// Whether they are those of a user of the system account.
@@ -140,6 +157,10 @@ impl Accounts {
             }
         }
     }
+}
+
+fn concerns(links: &AccountLinks, from: Option<&str>) -> bool {
+    links.linked.iter().chain(&links.follows).any(|site| from.is_none_or(|from| from == site))
 }
 
 /// The accounts with JetStream, and those without.

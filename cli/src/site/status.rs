@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::{Result, ensure};
 use futures::StreamExt as _;
 use indicatif::HumanBytes;
-use levee_failover::copies::{has_moved, is_standby_of};
+use levee_failover::copies::has_moved;
 use levee_failover::view::expand;
 use levee_protocol::api::site::protection::Protection;
 use levee_protocol::api::site::resources::MQTT_PREFIX;
@@ -22,7 +22,7 @@ use crate::site::api::Snapshot;
 use crate::site::check::{self, Findings};
 use crate::site::drill::{self, Readiness};
 use crate::site::resources::{self, Resources};
-use crate::site::{clients, exclusions, links, loss, partitions, protect, stream_name};
+use crate::site::{clients, exclusions, links, loss, partitions, stream_name};
 use crate::table::{self, NONE};
 
 #[derive(Debug, clap::Args)]
@@ -92,7 +92,8 @@ impl Status {
         )
     }
 
-    async fn summary(&self, Accounts { snapshots, without_jetstream, notes }: &Accounts) -> Result<Summary> {
+    async fn summary(&self, accounts: &Accounts) -> Result<Summary> {
+        let Accounts { snapshots, without_jetstream, notes, .. } = accounts;
         let SiteStatus { site, servers, links, .. } = snapshots[0].status.clone();
         for name in &self.streams {
             let exists =
@@ -102,7 +103,7 @@ impl Status {
         let mut summary = Summary { site, servers, links, notes: notes.clone(), ..Summary::default() };
         let parts = futures::stream::iter(snapshots).map(|here| self.of_account(here));
         let (parts, drills) =
-            tokio::join!(parts.buffered(accounts::CONCURRENCY).collect::<Vec<_>>(), self.drills(snapshots));
+            tokio::join!(parts.buffered(accounts::CONCURRENCY).collect::<Vec<_>>(), self.drills(accounts));
         for part in parts {
             summary.append(part);
         }
@@ -121,22 +122,16 @@ impl Status {
     }
 
     /// Rehearses the loss of each site of which this one has standbys, unless only some streams are shown.
-    async fn drills(&self, sites: &[Snapshot]) -> Vec<Result<Readiness>> {
-        let streams = sites.iter().flat_map(|here| here.streams.values()).filter(|_| self.streams.is_empty());
+    async fn drills(&self, accounts: &Accounts) -> Vec<Result<Readiness>> {
+        let streams = accounts
+            .snapshots
+            .iter()
+            .flat_map(|here| here.streams.values())
+            .filter(|_| self.streams.is_empty());
         let standbys = streams.filter(|stream| stream.role == Role::Standby && stream.origin_loss.is_none());
         let others: BTreeSet<&str> = standbys.map(|stream| stream.site.as_str()).collect();
         let drill = async |from: &str| {
-            let is_concerned = |here: &&Snapshot| {
-                here.status.links.len() == 1
-                    || protect::has_rule(here, from)
-                    || here.streams.values().any(|stream| is_standby_of(stream, from))
-            };
-            drill::readiness(
-                &Vec::from_iter(sites.iter().filter(is_concerned)),
-                from,
-                self.connection.timeout(),
-            )
-            .await
+            drill::readiness(&accounts.concerning(from), from, self.connection.timeout()).await
         };
         futures::future::join_all(others.into_iter().filter(|site| *site != IMPORT_SITE).map(drill)).await
     }
