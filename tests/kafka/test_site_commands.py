@@ -9,8 +9,8 @@ import nats
 import pytest
 from support import sites
 from support.brokers import until
-from support.harness import free_port
-from support.kafka_nodes import Node
+from support.harness import LEVEE, free_port
+from support.kafka_nodes import Node, run
 from support.sites import site
 from test_moved_clients import FROM_EAST, MOVE, is_writable, login, moved_to, operate
 
@@ -438,6 +438,19 @@ def test_with_several_links_the_status_counts_an_account_without_standbys(server
     site(west, "protect", *FROM_EAST, "--user", "shop", "--password", "pw")
 
     assert "NOT READY to take over from east: 1 of 2" in site(west, "status", *SYSTEM)
+
+
+def test_the_servers_of_both_sites_are_refused_until_one_is_lost(two_sites, capsys):
+    east, west = two_sites
+    both = ("-s", f"nats://127.0.0.1:{east.port},nats://127.0.0.1:{west.port}", "--no-context")
+    for command in ("drill", "protect", "switchover", "promote", "rejoin"):
+        run(LEVEE, "site", command, "--yes", *both, expect=2)
+        assert "several sites (east, west)" in capsys.readouterr().out
+
+    east.kill()
+    run(LEVEE, "site", "promote", "--yes", *both)
+
+    assert operate(west, "LEVEE.SITE.INFO.orders")["role"] == "origin"
 
 
 def test_the_plan_of_protect_takes_partitions_for_one_stream_and_finds_real_overlaps(servers):

@@ -1,8 +1,10 @@
 //! The accounts that a command acts on: that of its user, or for the system account all that concern the other site.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use futures::future::join_all;
 use futures::{StreamExt as _, TryStreamExt as _};
 use levee_client::Client;
 use levee_protocol::api::site::{ACCOUNTS_PAGE, AccountLinks, IMPORT_SITE, Role, StatusRequest};
@@ -12,12 +14,15 @@ use serde::Serialize;
 
 use crate::api_error;
 use crate::connection::Connection;
+use crate::exit::Exit;
 use crate::site::api::{Api, NO_REMOTES, Snapshot};
 
 /// Accounts that are worked on at a time.
 pub(super) const CONCURRENCY: usize = 16;
 /// Accounts that a note names.
 const NAMED_MAX: usize = 20;
+/// How long a server has to name its site. A hung one must not hold up a promotion for long.
+const GREETING_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) struct Accounts {
     /// This site's state in each. Never empty.
@@ -157,6 +162,30 @@ impl Accounts {
             }
         }
     }
+}
+
+/// Fails if the given servers are in several sites, as those of an application are, and `from` does not name the other one. Chance
+/// would then decide in which site a command acts.
+pub(super) async fn ensure_one_site(connection: &Connection, from: Option<&str>) -> Result<()> {
+    let servers = connection.servers()?;
+    if from.is_some() || servers.len() == 1 || connection.api_prefix()? != call::DEFAULT_PREFIX {
+        return Ok(());
+    }
+    let attempts = servers.into_iter().map(|server| {
+        tokio::time::timeout(GREETING_TIMEOUT, connection.connect_to(vec![server], "levee site"))
+    });
+    // The command's own connection reports the error if no server can be reached.
+    let clients: Vec<Client> = join_all(attempts).await.into_iter().flatten().flatten().collect();
+    let sites: BTreeSet<String> =
+        clients.iter().filter_map(|client| client.nats().server_info().domain).collect();
+    let sites = Vec::from_iter(sites);
+    Exit::Invalid.ensure(
+        sites.len() <= 1,
+        format!(
+            "the servers are in several sites ({}); give only those of the site to act on in --server or NATS_URL",
+            sites.join(", ")
+        ),
+    )
 }
 
 fn concerns(links: &AccountLinks, from: Option<&str>) -> bool {

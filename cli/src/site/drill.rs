@@ -71,6 +71,7 @@ pub(super) async fn readiness(sites: &[&Snapshot], from: &str, timeout: Duration
 impl Drill {
     pub(super) async fn run(&self) -> Result<ExitCode> {
         let (scope, named) = (Scope::of(self.all_accounts, self.streams.is_empty()), self.from.as_deref());
+        accounts::ensure_one_site(&self.connection, named).await?;
         let report =
             links::observe(&self.connection, scope, named, async |accounts| self.report(accounts).await)
                 .await?;

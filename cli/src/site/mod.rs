@@ -135,6 +135,7 @@ impl Options {
     async fn connect(&mut self) -> anyhow::Result<(Accounts, Report)> {
         self.is_bare = !self.selects_all() && self.streams.is_empty();
         let (scope, named) = (Scope::of(self.all_accounts, self.is_bare), self.named_site.as_deref());
+        accounts::ensure_one_site(&self.connection, named).await?;
         let mut accounts = Accounts::connect(&self.connection, scope, named).await?;
         self.from = accounts.other_site(named)?;
         if self.is_bare {
