@@ -49,7 +49,8 @@ def test_the_printed_clients_connect_also_to_an_added_server_and_after_a_new_pas
     for name in HOSTS:
         start(directory / name)
     (directory / "ops.json").write_text(with_free_ports((directory / "ops.json").read_text()))
-    until(lambda: "healthy: 3 of 3" in shell(f"{LEVEE} status --context 'my prod/ops.json'", False).stdout)
+    status = f"{LEVEE} status --context 'my prod/ops.json'"
+    until(lambda: re.search("is healthy: .*3 of 3 servers", shell(status, False).stdout))
 
     lines = re.findall(
         r"^  ((?:PASSWORD=|kcat|mosquitto_pub|curl).*)", with_free_ports(printed), re.MULTILINE
