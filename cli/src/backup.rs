@@ -15,12 +15,11 @@ use serde::Serialize;
 
 use self::store::Store;
 use crate::connection::Connection;
+use crate::exit::Exit;
 use crate::progress::{Progress, Unit, Visibility};
 use crate::table;
 
 const URL_VARIABLE: &str = "LEVEE_BACKUP_URL";
-/// As for the arguments that clap refuses.
-const EXIT_INVALID: u8 = 2;
 
 /// Back up streams, consumers and gateway resources to S3 or a directory, and restore them.
 #[derive(Debug, clap::Subcommand)]
@@ -209,13 +208,10 @@ impl Backup {
                 Self::Prune(prune) => Box::pin(prune.run()).await,
                 Self::Restore(restore) => Box::pin(restore.run()).await,
             };
-            match result {
-                Err(error) if matches!(error.downcast_ref(), Some(Error::Invalid(_))) => {
-                    eprintln!("levee backup: {}", crate::describe(&error));
-                    Ok(ExitCode::from(EXIT_INVALID))
-                }
-                result => result,
-            }
+            result.map_err(|error| match error.downcast_ref() {
+                Some(Error::Invalid(_)) => Exit::Invalid.error(error),
+                _ => error,
+            })
         })
     }
 }
@@ -359,7 +355,7 @@ fn conclude(store: &Store, document: &impl Serialize, text: &str, is_good: bool)
     } else {
         table::print(text);
     }
-    Ok(if is_good { ExitCode::SUCCESS } else { ExitCode::from(crate::EXIT_PROBLEMS) })
+    Ok(Exit::problem_if(!is_good))
 }
 
 fn duration(text: &str) -> Result<Duration, &'static str> {

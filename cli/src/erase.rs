@@ -14,9 +14,9 @@ use levee_protocol::ids::{AccountName, StreamName};
 use tokio::time::{Instant, sleep};
 
 use self::receipt::{Erased, Receipt, Site, Stage, describe_plan, uncaptured};
-use crate::EXIT_PROBLEMS;
 use crate::api_error::explain_unavailable;
 use crate::connection::{Connection, duration};
+use crate::exit::Exit;
 use crate::exit::OrInvalid as _;
 use crate::progress::{confirm, show_plan};
 
@@ -116,7 +116,7 @@ impl Erase {
         } else {
             crate::table::print(&receipt.describe());
         }
-        Ok(if receipt.is_complete { ExitCode::SUCCESS } else { ExitCode::from(EXIT_PROBLEMS) })
+        Ok(Exit::problem_if(!receipt.is_complete))
     }
 
     async fn account(&self, client: &Client) -> anyhow::Result<String> {

@@ -6,9 +6,6 @@ use std::fmt;
 use std::io::Write as _;
 use std::process::ExitCode;
 
-/// For a command that builds its own [`ExitCode`].
-pub(crate) const EXIT_PROBLEMS: u8 = Exit::Problem as u8;
-
 /// The end of `levee --help`.
 pub(crate) const HELP: &str = "Exit status:
   0  Success.

@@ -60,7 +60,7 @@ use futures::future::LocalBoxFuture;
 use levee_config::{LEVEE_VERSION, NATS_VERSION};
 use levee_protocol::api::code;
 
-use self::exit::{EXIT_PROBLEMS, Exit};
+use self::exit::Exit;
 
 /// A clustered stream broker that speaks NATS. With nats-server's flags alone, as in `levee -c nats.conf`, it runs one server.
 #[derive(Debug, Parser)]

@@ -10,10 +10,8 @@ use serde_json::json;
 
 use crate::audit::time;
 use crate::connection::AccountConnection;
+use crate::exit::Exit;
 use crate::table::{count, print, printable};
-
-/// The exit code for invalid input.
-const INVALID: u8 = 2;
 
 /// Make a consumer deliver its messages again from a time on.
 ///
@@ -51,8 +49,7 @@ impl Rewind {
         let pending =
             match client.call(call::consumer_reset_to(stream, consumer, ResetPosition::Time(*to))).await {
                 Err(error) if error.has_code(ApiError::invalid_reset("").err_code) => {
-                    eprintln!("levee rewind: {what}: {error}");
-                    return Ok(ExitCode::from(INVALID));
+                    return Err(Exit::Invalid.error(anyhow::Error::new(error).context(what)));
                 }
                 response => response.with_context(|| what.clone())?.num_pending,
             };
