@@ -249,11 +249,17 @@ impl<'a> DeadLetter<'a> {
     ///
     /// `origin` is the original stream if it still exists. No other stream then accepts the message: its subject may have been
     /// made by a transform, or be that of a stream from which it was copied.
-    fn header(&self, id: &str, origin: Option<&str>) -> Vec<u8> {
+    ///
+    /// Of the original's `Nats-` headers only its TTL returns. The others were instructions for that one publish.
+    fn header(&self, id: &str, origin: Option<&StreamConfig>) -> Vec<u8> {
         let mut header = HeaderBuilder::new();
         header.push("Nats-Msg-Id", id).push(fsync::HEADER, fsync::ALWAYS);
         if let Some(origin) = origin {
-            header.push("Nats-Expected-Stream", origin);
+            // The message may belong to another partition than the original.
+            header.push("Nats-Expected-Stream", origin.whole_name());
+            if let Some(ttl) = self.header.get("Levee-Dead-Nats-TTL").filter(|_| origin.allow_msg_ttl) {
+                header.push("Nats-TTL", ttl);
+            }
         }
         let mut block = header.finish();
         // The empty line that ends the block moves behind the original lines.
@@ -308,6 +314,21 @@ mod tests {
         [b"NATS/1.0\r\n", lines, b"\r\n"].concat()
     }
 
+    fn origin(allow_msg_ttl: bool) -> StreamConfig {
+        StreamConfig { name: "S".to_owned(), allow_msg_ttl, ..StreamConfig::default() }
+    }
+
+    #[test]
+    fn a_message_returns_with_its_ttl_if_its_stream_allows_one() {
+        let stored = block(b"Levee-Dead-Subject: a\r\nLevee-Dead-Nats-TTL: 1h\r\n");
+        let letter = DeadLetter::parse(&stored).unwrap();
+
+        for allows in [true, false] {
+            let header = letter.header("id", Some(&origin(allows)));
+            assert_eq!(HeaderBlock(&header).get_str("Nats-TTL"), allows.then_some("1h"));
+        }
+    }
+
     #[test]
     fn a_message_returns_with_its_header_lines_unchanged_and_in_order() {
         let stored = block(
@@ -315,7 +336,7 @@ mod tests {
               levee-dead-Nats-Msg-Id: mine\r\nNats-Msg-Id: levee.dead.x\r\n",
         );
 
-        let header = DeadLetter::parse(&stored).unwrap().header("id", Some("S"));
+        let header = DeadLetter::parse(&stored).unwrap().header("id", Some(&origin(false)));
 
         let expected = b"Nats-Msg-Id: id\r\nLevee-Fsync: always\r\nNats-Expected-Stream: S\r\nZ: 1\r\nN\xe4me:Jos\xe9 \r\nZ:  2\r\n";
         assert_eq!(header, block(expected));

@@ -232,8 +232,7 @@ impl<A: Access> Sender<A> {
                 return Ok(Outcome::Skipped(Skip::FilteredOut(consumer).to_string()));
             }
         }
-        // The message may belong to another partition than the original.
-        let header = letter.header(id, origin.map(StreamConfig::whole_name));
+        let header = letter.header(id, origin);
         let skip = match self.access.publish(letter, origin, header, payload).await {
             Ok(Published::Stored) => return Ok(Outcome::Sent),
             // A stream remembers the id of a message that its limits have removed, so a duplicate does not prove that there is a copy.
