@@ -53,16 +53,21 @@ pub(crate) async fn run(world: Arc<World>) -> Result<(), String> {
     let (mut working, mut watching) = (JoinSet::new(), JoinSet::new());
     watching.spawn(checks::collect_reports(Arc::clone(world)));
     let mut reading = JoinSet::new();
-    for (stream, _) in STREAMS {
-        working.spawn(publish(Arc::clone(world), stream));
-        reading.spawn(read(Arc::clone(world), stream));
-    }
+    let mut start_clients = |synced: bool| {
+        for (stream, _) in STREAMS.into_iter().filter(|(stream, _)| is_synced(stream) == synced) {
+            working.spawn(publish(Arc::clone(world), stream));
+            reading.spawn(read(Arc::clone(world), stream));
+        }
+    };
+    start_clients(false);
 
     let mut rng = Rng::new(world.seed, "power cuts");
     for _ in 0..rng.between(1, 4) {
         sleep(rng.millis(500, 1500)).await;
         cut_power(world, &mut rng).await?;
     }
+    // Their syncs cover all streams of a server, and would have left little for the aimed cuts to take.
+    start_clients(true);
     if rng.percent(50) {
         working.spawn(toggle(Arc::clone(world)));
     }
