@@ -228,6 +228,24 @@ async def test_the_json_of_the_nats_cli_gives_the_streams_and_consumers_that_it_
     assert 'needs a "name"' in await apply(new, '{"subjects": ["t"]}', expect=2)
 
 
+async def test_the_json_of_the_nats_cli_keeps_the_options_that_its_metadata_omits(start):
+    node = await start()
+    consumers = "consumers: {w: {options: {nak_delays: 1s}}}"
+    await apply(node, "streams: {S: {options: {compression: zstd}, " + consumers + "}}")
+    stream = '{"name": "S", "metadata": %s}'
+    worker = '{"stream_name": "S", "config": {"durable_name": "w", "metadata": {"team": "a"}}}'
+
+    assert await apply(node, stream % "null") == "stream S: unchanged\n"
+    assert await apply(node, stream % '{"team": "a"}') == "stream S: updated\n"
+    assert await apply(node, stream % '{"team": "a"}') == "stream S: unchanged\n"
+    assert await apply(node, worker) == "consumer S/w: updated\n"
+    exported = await node.levee("export")
+    assert "zstd" in exported and "nak_delays" in exported
+
+    await apply(node, stream % '{"team": "a", "levee.compression": ""}')
+    assert "zstd" not in await node.levee("export")
+
+
 async def test_an_empty_value_or_an_unopenable_bucket_is_refused(start):
     node = await start()
     await apply(node, "streams: {S: {subjects: [s.>], max_age: 1h}}\nbuckets: {b: {history: 5}}")

@@ -7,7 +7,7 @@ use levee_events::Invalid;
 use levee_protocol::api::backup::RESTORING_KEY;
 use levee_protocol::api::consumer_span::MISSING_KEY;
 use levee_protocol::api::envelope::metadata_value;
-use levee_protocol::api::kept_options::{self, Metadata};
+use levee_protocol::api::kept_options;
 use levee_protocol::api::site::{ORIGIN_LOSS_KEY, STANDBY_KEY};
 use levee_protocol::api::stream_check::DUPLICATE_WINDOW_DEFAULT;
 use levee_protocol::api::{
@@ -81,7 +81,8 @@ pub(super) fn settings(target: &Target, spec: &Value) -> Result<Map<String, Valu
     }
     options::read(target, spec)?;
     let mut settings = Map::new();
-    for (key, value) in spec.as_object().into_iter().flatten().filter(|(key, _)| *key != options::KEY) {
+    let is_setting = |key: &str| key != options::KEY && key != options::MERGED_KEY;
+    for (key, value) in spec.as_object().into_iter().flatten().filter(|(key, _)| is_setting(key)) {
         let name = api_name(target, key)?;
         let value = api_value(name, value).map_err(|error| error.within(key))?;
         check_type(target, name, &value).map_err(|error| Invalid::at(key, error))?;
@@ -222,7 +223,7 @@ pub(super) fn merged(target: &Target, spec: &Value, existing: Option<Value>) -> 
     let (mut config, settings) = (existing.unwrap_or_else(|| initial(target)), settings(target, spec)?);
     check_history(&config, &settings).map_err(|error| error.within(HISTORY))?;
     let sets_window = settings.contains_key("duplicate_window");
-    let subjects = config["subjects"].clone();
+    let (subjects, stored) = (config["subjects"].clone(), options::metadata_of(&config));
     let mut role = config["metadata"].as_object().cloned().unwrap_or_default();
     role.retain(|key, _| OF_STANDBYS.contains(&key.as_str()) || key.starts_with("_levee."));
     for (name, value) in settings {
@@ -235,6 +236,9 @@ pub(super) fn merged(target: &Target, spec: &Value, existing: Option<Value>) -> 
                 config["metadata"][key] = value;
             }
         }
+    }
+    if spec[options::MERGED_KEY] == true {
+        options::keep(&mut config, &stored);
     }
     options::set(&mut config, options::read(target, spec)?);
     let max_age = config["max_age"].as_i64().filter(|max_age| *max_age > 0);
@@ -316,11 +320,8 @@ async fn write_once(client: &Client, target: &Target, spec: &Value) -> anyhow::R
 
 /// A file's metadata replaces all keys, also where the server would keep the options that it omits.
 pub(super) fn name_removals(config: &mut Value, existing: &Value) {
-    let metadata_of = |config: &Value| -> Metadata {
-        serde_json::from_value(config["metadata"].clone()).unwrap_or_default()
-    };
-    let mut metadata = metadata_of(config);
-    kept_options::name_removals(&mut metadata, &metadata_of(existing));
+    let mut metadata = options::metadata_of(config);
+    kept_options::name_removals(&mut metadata, &options::metadata_of(existing));
     if !metadata.is_empty() {
         config["metadata"] = json!(metadata);
     }

@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 use super::file::{Described, SECTIONS};
 use super::jetstream::{DURATIONS, is_set_by_server};
 use super::spelling::fields;
-use super::{Target, units};
+use super::{Target, options, units};
 
 /// The stream or consumer that a document describes, with its settings as a file has them. `None` if it is no such document.
 pub(super) fn translate(document: &Described) -> anyhow::Result<Option<(Target, Described)>> {
@@ -37,11 +37,14 @@ pub(super) fn translate(document: &Described) -> anyhow::Result<Option<(Target, 
         None => Target::Stream(name),
     };
     remove_server_metadata(&mut settings);
+    if settings.contains_key("metadata") {
+        settings.insert(options::MERGED_KEY.to_owned(), true.into());
+    }
     write_units(&mut settings);
     Ok(Some((target, Described { spec: settings.into(), origin })))
 }
 
-/// Metadata that is left empty would remove the options of a stream that exists.
+/// Metadata that is left empty counts as omitted.
 fn remove_server_metadata(settings: &mut Map<String, Value>) {
     let Some(Value::Object(metadata)) = settings.get_mut("metadata") else { return };
     metadata.retain(|key, _| !is_set_by_server(key));

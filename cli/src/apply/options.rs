@@ -2,14 +2,17 @@
 
 use levee_events::Invalid;
 use levee_protocol::api::envelope::metadata_value;
-use levee_protocol::api::kept_options::Metadata;
+use levee_protocol::api::kept_options::{self, Metadata};
 use levee_protocol::api::options::Scope;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::Target;
 use crate::option;
 
 pub(super) const KEY: &str = "options";
+/// Marks the settings that come from the JSON of the `nats` CLI. Their `metadata` is merged with the stored options, as the server
+/// does it for that CLI.
+pub(super) const MERGED_KEY: &str = "(merged metadata)";
 
 /// The metadata that a target's options stand for.
 pub(super) fn read(target: &Target, spec: &Value) -> Result<Metadata, Invalid> {
@@ -33,6 +36,18 @@ pub(super) fn read(target: &Target, spec: &Value) -> Result<Metadata, Invalid> {
         }
     }
     Ok(options)
+}
+
+/// Adds the stored options that a configuration's metadata omits, by the server's rule.
+pub(super) fn keep(config: &mut Value, stored: &Metadata) {
+    let mut metadata = metadata_of(config);
+    kept_options::merge(&mut metadata, stored);
+    config["metadata"] = json!(metadata);
+}
+
+/// It is empty if the configuration has none.
+pub(super) fn metadata_of(config: &Value) -> Metadata {
+    serde_json::from_value(config["metadata"].clone()).unwrap_or_default()
 }
 
 /// Adds options to a configuration.
