@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use self::bundle::Bundle;
 use self::mask::Mask;
 use crate::connection::Connection;
-use crate::exit::OrInvalid as _;
+use crate::exit::{Exit, OrInvalid as _};
 use crate::reports::discover;
 use crate::status::{self, ALL_ACCOUNTS};
 use crate::table::{count, print, printable};
@@ -29,6 +29,8 @@ use crate::table::{count, print, printable};
 ///
 /// It has the reports of all servers, and on request this machine's configuration and log. It has no messages, but it does
 /// have names, subjects and addresses. With accounts configured, connect as a user of the system account.
+///
+/// Exits with 3 if it has written the bundle, but had to skip a part.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Support {
     /// The file to write, which must not exist. [default: levee-support-TIME.tar.gz]
@@ -52,10 +54,10 @@ pub(crate) struct Support {
 
 impl Support {
     pub(crate) fn run(self) -> ExitCode {
-        crate::run("support", self.support())
+        crate::run_with_exit_code("support", self.support())
     }
 
-    async fn support(&self) -> anyhow::Result<()> {
+    async fn support(&self) -> anyhow::Result<ExitCode> {
         let now = Clock::system().now();
         let stamp: String = now.to_string().chars().filter(char::is_ascii_digit).take(14).collect();
         let name = format!("levee-support-{stamp}");
@@ -106,7 +108,7 @@ impl Support {
             let files = count(contents.files.len() as u64, "file");
             print(&format!("Wrote {} with {files}. Look through it before you share it.\n", path.display()));
         }
-        Ok(())
+        Ok(Exit::problem_if(!contents.skipped.is_empty()))
     }
 
     async fn add_cluster(&self, bundle: &mut Bundle) -> anyhow::Result<()> {

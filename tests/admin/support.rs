@@ -14,7 +14,7 @@ use levee_tests::wait::PATIENCE;
 use serde_json::{Value, json};
 use tokio::process::Command;
 
-use crate::command::{INVALID, levee};
+use crate::command::{INVALID, PROBLEMS, levee};
 
 const JWT: &str = "eyJ0eXAiOiJKV1QiLCJhbGciOiJlZDI1NTE5LW5rZXkifQ.eyJzdWIiOiJVQUJDIn0.c2lnbmF0dXJl";
 const ODD_NAME: &str = "\"日本\"\n\u{1b}[31m";
@@ -102,7 +102,7 @@ async fn without_a_server_a_bundle_has_what_is_local_even_if_it_is_invalid() -> 
 
     support(&[]).await?.refused("nothing to collect")?;
     support(&["-c", "missing.conf"]).await?.ended(INVALID, "open missing.conf")?;
-    let outcome = support(&["-c", "levee.conf", "--log", "missing.log"]).await?.json(0)?;
+    let outcome = support(&["-c", "levee.conf", "--log", "missing.log"]).await?.json(PROBLEMS)?;
 
     ensure!(outcome["files"] == json!(["configuration.json", "manifest.json"]), "{outcome:#}");
     ensure!(outcome["skipped"].as_array().map(Vec::len) == Some(2), "{outcome:#}");
