@@ -4,7 +4,7 @@ mod report;
 mod store;
 
 use std::process::ExitCode;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use levee_backup::verify::Which;
@@ -196,6 +196,8 @@ struct Bar {
     progress: Progress,
     done: AtomicU64,
     total: AtomicU64,
+    /// Whether a plan needed the operator's consent, and did not get it.
+    is_declined: AtomicBool,
 }
 
 impl Backup {
@@ -290,13 +292,17 @@ impl Restore {
             dry_run: self.dry_run,
         };
         let (repository, cluster) = (store.open(from).await?, self.target.connect().await?);
-        let restored = restore::run(&repository, &cluster, &options, &Bar::new("Restoring", store)).await?;
+        let bar = Bar::new("Restoring", store);
+        let restored = restore::run(&repository, &cluster, &options, &bar).await?;
+        let is_declined = bar.is_declined.load(Ordering::Relaxed);
+        drop(bar);
         let text = match (options.dry_run, options.merge) {
             (true, _) => report::planned(&restored),
             (false, true) => report::merged(&restored),
             (false, false) => report::restored(&restored),
         };
-        conclude(store, &restored, &text, restored.left_out.is_empty())
+        let code = conclude(store, &restored, &text, restored.left_out.is_empty())?;
+        Ok(if is_declined { Exit::Failed.into() } else { code })
     }
 }
 
@@ -309,7 +315,12 @@ impl Target {
 impl Bar {
     fn new(label: &str, store: &Store) -> Self {
         let progress = Progress::new(label, Unit::Count("messages"), 0, Visibility::silent_if(store.json));
-        Self { progress, done: AtomicU64::new(0), total: AtomicU64::new(0) }
+        Self {
+            progress,
+            done: AtomicU64::new(0),
+            total: AtomicU64::new(0),
+            is_declined: AtomicBool::new(false),
+        }
     }
 
     fn add(&self, done: u64, total: u64) {
@@ -338,7 +349,9 @@ impl levee_backup::Progress for Bar {
     }
 
     fn ask(&self) -> bool {
-        self.progress.ask("Restore as planned?")
+        let is_accepted = self.progress.ask("Restore as planned?");
+        self.is_declined.store(!is_accepted, Ordering::Relaxed);
+        is_accepted
     }
 }
 

@@ -83,7 +83,7 @@ async fn a_damaged_part_leaves_no_unfinished_stream_and_the_rest_is_restored_on_
     let damaged = add_segment(&client, &backups, "FED.b").await?;
     add_segment(&client, &backups, "FED.c").await?;
     backups.flip(&damaged)?;
-    backups.fails("restore --overwrite --skip-damaged", PROBLEMS, "pass --yes").await?;
+    backups.fails("restore --overwrite --skip-damaged", 1, "pass --yes").await?;
     holds(&client, "FED", 48).await?;
     for name in ["S", "FED", "OTHER"] {
         stream(&client, "DELETE", name, Value::Null).await?;

@@ -213,7 +213,7 @@ async fn the_plan_names_the_consumers_and_triggers_that_will_see_the_messages_an
     backups.create().await?;
     purge(&client, json!({ "filter": "S.a" })).await?;
 
-    let plan = backups.fails("restore --merge --stream S", PROBLEMS, "pass --yes").await?;
+    let plan = backups.fails("restore --merge --stream S", 1, "pass --yes").await?;
 
     let questions = plan["questions"].as_array().into_iter().flatten().map(|one| &one["reason"]);
     assert_eq!(
@@ -372,7 +372,7 @@ async fn a_stream_that_was_created_again_gets_no_second_copy_of_what_it_sources(
     create(&client, "S", sourcing).await?;
     holds(&client, "S", 1).await?;
 
-    backups.fails("restore --merge --stream S", PROBLEMS, "pass --yes").await?;
+    backups.fails("restore --merge --stream S", 1, "pass --yes").await?;
     merge(&backups, MERGE).await?;
 
     assert_eq!(words(&client).await?, "sourced own");

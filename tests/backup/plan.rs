@@ -334,10 +334,10 @@ async fn live_messages_are_discarded_only_after_a_yes() -> Result<()> {
     publish(&client, "S.a", "1", "later").await?;
 
     let unattended = backups.spawn("restore --overwrite")?.wait_with_output().await?;
-    ensure!(unattended.status.code() == Some(PROBLEMS), "{unattended:?}");
+    ensure!(unattended.status.code() == Some(1), "{unattended:?}");
     holds(&client, "S", 1).await?;
 
-    for (typed, expected, messages) in [("n", PROBLEMS, 1), ("y", 0, 0)] {
+    for (typed, expected, messages) in [("n", 1, 1), ("y", 0, 0)] {
         let (code, text) = backups.at_terminal("restore --overwrite", typed).await?;
 
         ensure!(code == Some(expected) && text.contains("1 live message"), "{code:?}: {text}");

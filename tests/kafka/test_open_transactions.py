@@ -241,7 +241,7 @@ def test_a_restore_raises_a_limit_only_for_messages_that_were_held_back(servers,
     assert node.refusal("STREAM.SNAPSHOT.held~1", deliver_subject="chunks")["err_code"] == 60124
 
     backup(node, "restore", "--stream", "full", "--as", "same")
-    backup(node, "restore", "--stream", "held", "--as", "copy", expect=3)
+    backup(node, "restore", "--stream", "held", "--as", "copy", expect=1)
     backup(node, "restore", "--stream", "held", "--as", "copy", "--yes")
     backup(node, "restore", "--stream", "held~1", "--overwrite", "--yes", expect=3)
     backup(node, "restore", "--stream", "held", "--overwrite", "--yes")

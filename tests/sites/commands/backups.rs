@@ -111,12 +111,8 @@ async fn a_restore_to_a_time_asks_only_if_a_source_was_switched_over_before_that
     let after = store(3).await?;
     backup(&sites.east, "create").await?.success()?;
 
-    leaves_out(
-        &sites.east,
-        &format!("restore --overwrite --until {after}"),
-        "its source S was switched over",
-    )
-    .await?;
+    let asked = backup(&sites.east, &format!("restore --overwrite --until {after}")).await?;
+    ensure!(asked.code == Some(1) && asked.stdout.contains("its source S was switched over"), "{asked:?}");
     reader.holds(3).await?;
     let text =
         backup(&sites.east, &format!("restore --overwrite --yes --until {before}")).await?.success()?;
