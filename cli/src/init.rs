@@ -17,14 +17,14 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, anyhow, ensure};
 
 use self::listeners::Listener;
 use crate::certs::names::{self, Server};
 use crate::certs::{self, Directory, Existing, Subject};
 use crate::config::directory::{ACCOUNTS, CERTS, CONFIGURATION, link_accounts};
 use crate::config::{contexts, password};
-use crate::exit::OrInvalid as _;
+use crate::exit::{Exit, OrInvalid as _};
 use crate::table::print;
 
 pub(crate) const DEFAULT_NAME: &str = "prod";
@@ -65,7 +65,11 @@ impl Init {
         let dir = self.dir.as_deref().unwrap_or_else(|| Path::new(&self.name));
         match create_private(dir) {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {
-                bail!("{} exists, so nothing was written; name a new directory with --dir", dir.display())
+                let error = anyhow!(
+                    "{} exists, so nothing was written; name a new directory with --dir",
+                    dir.display()
+                );
+                return Err(Exit::Invalid.error(error));
             }
             created => created.with_context(|| format!("can not create {}", dir.display()))?,
         }

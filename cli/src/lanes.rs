@@ -6,10 +6,12 @@ use anyhow::Context as _;
 use indicatif::HumanCount;
 use levee_protocol::api::call;
 use levee_protocol::api::lanes::{ConsumerLanes, Lane, Wait};
+use levee_protocol::ids::{ConsumerName, StreamName};
 use levee_protocol::time::Timestamp;
 use levee_runtime::clock::Clock;
 
 use crate::connection::AccountConnection;
+use crate::exit::OrInvalid as _;
 use crate::table::{NONE, count, duration, print, print_json, render};
 
 /// Show the keys with the largest backlogs in a consumer, and why it waits.
@@ -34,6 +36,12 @@ impl Lanes {
     }
 
     async fn show(&self) -> anyhow::Result<()> {
+        StreamName::parse(&self.stream)
+            .with_context(|| format!("stream name {:?}", self.stream))
+            .or_invalid()?;
+        ConsumerName::parse(&self.consumer)
+            .with_context(|| format!("consumer name {:?}", self.consumer))
+            .or_invalid()?;
         let client = self.connection.client("levee lanes").await?;
         let report = client.call(call::consumer_lanes(&self.stream, &self.consumer)).await;
         let report =

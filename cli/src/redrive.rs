@@ -14,7 +14,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use levee_client::Client;
 use levee_protocol::api::{GetRequest, StoredMessage, StreamInfo, call, code};
-use levee_protocol::ids::Seq;
+use levee_protocol::ids::{Seq, StreamName};
 use levee_protocol::subject::{is_subset, is_valid_filter};
 use levee_stream_handle::redrive::{
     DeadLetter, Destination, ORIGINAL_IS_GONE, Outcome, Redriven, Return, Sender, is_selected,
@@ -25,7 +25,7 @@ use tokio::time::Instant;
 
 use self::user::User;
 use crate::connection::AccountConnection;
-use crate::exit::Exit;
+use crate::exit::{Exit, OrInvalid as _};
 use crate::table::print_json;
 
 const CLIENT_NAME: &str = "levee redrive";
@@ -104,6 +104,9 @@ impl Redrive {
     }
 
     async fn redrive(&self) -> anyhow::Result<ExitCode> {
+        StreamName::parse(&self.stream)
+            .with_context(|| format!("stream name {:?}", self.stream))
+            .or_invalid()?;
         Exit::Invalid.ensure(
             is_valid_filter(self.filter.as_bytes()),
             format!("--filter {:?} is no subject filter", self.filter),

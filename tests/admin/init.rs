@@ -8,7 +8,7 @@ use levee_tests::files::files_containing;
 use levee_tests::place::Dir;
 use serde_json::Value;
 
-use crate::command::levee;
+use crate::command::{INVALID, levee};
 use crate::package::shell;
 
 #[tokio::test]
@@ -33,7 +33,7 @@ async fn secrets_are_random_private_and_never_overwritten() -> Result<()> {
     assert_eq!(files_containing(dir, &fs::read_to_string(dir.join("prod/certs/ca.key"))?)?.len(), 1);
     let digests = async || shell(dir, "find . -type f | sort | xargs sha256sum").await;
     let before = digests().await?;
-    levee(dir, &["init", "n2=127.0.0.2"]).await?.refused("prod exists")?;
+    levee(dir, &["init", "n2=127.0.0.2"]).await?.ended(INVALID, "prod exists")?;
     assert_eq!(digests().await?, before);
     Ok(())
 }

@@ -1,15 +1,17 @@
 //! Adds and removes the accounts and users in `accounts.conf`, and changes passwords.
 
-use anyhow::{Context as _, anyhow, bail, ensure};
+use anyhow::{Context as _, anyhow, ensure};
 use levee_auth::users::Secret;
 use levee_config::grammar::outline::{Item, Shape};
 use levee_config::{Account, Config};
+use levee_protocol::ids::AccountName;
 
 use super::contexts::{self, Login};
 use super::directory::ClusterDir;
 use super::document::{self, Document, children, entry, quoted};
 use super::password::{self, Storage};
 use super::{Change, load};
+use crate::exit::{Exit, OrInvalid as _};
 
 const NAME_BYTES_MAX: usize = 64;
 
@@ -32,11 +34,12 @@ pub(super) fn add_account(
     user: &str,
     storage: Storage,
 ) -> anyhow::Result<Change> {
+    AccountName::parse(name).with_context(|| format!("account name {name:?}")).or_invalid()?;
     let (config, file) = open(dir)?;
     if let Some(known) =
         config.accounts.iter().find(|account| account.name.as_str().eq_ignore_ascii_case(name))
     {
-        bail!("the account {} exists already", known.name);
+        return Err(Exit::Invalid.error(anyhow!("the account {} exists already", known.name)));
     }
     check_free(&config, user)?;
     let password = password::random();
@@ -145,15 +148,22 @@ fn store(dir: &mut ClusterDir, file: Document) -> anyhow::Result<Config> {
 }
 
 fn account<'a>(config: &'a Config, name: &str) -> anyhow::Result<&'a Account> {
-    config.accounts.iter().find(|account| account.name.as_str() == name).with_context(|| {
-        let names: Vec<&str> = config.accounts.iter().map(|account| account.name.as_str()).collect();
-        format!("there is no account {name}; the accounts are {}", names.join(", "))
-    })
+    config
+        .accounts
+        .iter()
+        .find(|account| account.name.as_str() == name)
+        .with_context(|| {
+            let names: Vec<&str> = config.accounts.iter().map(|account| account.name.as_str()).collect();
+            format!("there is no account {name}; the accounts are {}", names.join(", "))
+        })
+        .or_invalid()
 }
 
 fn check_free(config: &Config, user: &str) -> anyhow::Result<()> {
     match config.logins().find(|(login, _)| login.user == user) {
-        Some((_, account)) => bail!("the user {user} exists already, in the account {account}"),
+        Some((_, account)) => {
+            Err(Exit::Invalid.error(anyhow!("the user {user} exists already, in the account {account}")))
+        }
         None => Ok(()),
     }
 }
@@ -169,10 +179,14 @@ fn user_item<'a>(
     file: &'a Document,
     user: &str,
 ) -> anyhow::Result<(String, &'a Item)> {
-    let (_, account) = config.logins().find(|(login, _)| login.user == user).with_context(|| {
-        let names: Vec<&str> = config.logins().map(|(login, _)| login.user.as_str()).collect();
-        format!("there is no user {user}; the users are {}", names.join(", "))
-    })?;
+    let (_, account) = config
+        .logins()
+        .find(|(login, _)| login.user == user)
+        .with_context(|| {
+            let names: Vec<&str> = config.logins().map(|(login, _)| login.user.as_str()).collect();
+            format!("there is no user {user}; the users are {}", names.join(", "))
+        })
+        .or_invalid()?;
     let is_user = |item: &&Item| {
         entry(children(item), &["user", "username", "nkey"]).and_then(document::text) == Some(user)
     };

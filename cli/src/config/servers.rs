@@ -13,6 +13,7 @@ use super::load::{self, INSTALLED, Loaded, ServerFiles};
 use super::{Change, certificates, contexts};
 use crate::certs::names::Server;
 use crate::certs::{DEFAULT_DAYS, Subject, renewal};
+use crate::exit::OrInvalid as _;
 use crate::init::SERVERS_MAX;
 
 /// The keys whose values are addresses that a server binds, in any block.
@@ -24,7 +25,7 @@ pub(super) fn add(dir: &mut ClusterDir, server: &Server) -> anyhow::Result<Chang
         host: server.hosts[0].clone(),
         dir: dir.root().join(&server.name),
     };
-    dir.check_distinct(&new)?;
+    dir.check_distinct(&new).or_invalid()?;
     ensure!(!new.dir.exists(), "{} exists, but has no {CONFIGURATION}; move it away", new.dir.display());
     ensure!(dir.servers.len() < SERVERS_MAX, "the directory has reached the limit of {SERVERS_MAX} servers");
     let (model, known) = (dir.servers[0].clone(), dir.servers.clone());
@@ -66,10 +67,15 @@ pub(super) fn add(dir: &mut ClusterDir, server: &Server) -> anyhow::Result<Chang
 }
 
 pub(super) fn remove(dir: &mut ClusterDir, name: &str) -> anyhow::Result<Change> {
-    let at = dir.servers.iter().position(|server| server.name == name).with_context(|| {
-        let names: Vec<&str> = dir.servers.iter().map(|server| server.name.as_str()).collect();
-        format!("there is no server {name}; the servers are {}", names.join(", "))
-    })?;
+    let at = dir
+        .servers
+        .iter()
+        .position(|server| server.name == name)
+        .with_context(|| {
+            let names: Vec<&str> = dir.servers.iter().map(|server| server.name.as_str()).collect();
+            format!("there is no server {name}; the servers are {}", names.join(", "))
+        })
+        .or_invalid()?;
     ensure!(dir.servers.len() > 1, "{name} is the only server");
     let old = dir.servers.remove(at);
     edit_routes(dir, |file, routes| {
