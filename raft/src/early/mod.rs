@@ -68,11 +68,11 @@ pub(crate) struct EarlyAcks {
     has_led: AtomicBool,
     leading: Mutex<Option<Leading>>,
     counted: Notify,
-    /// The numbers of early appends with messages that were queued, and that were reported. Only those keep the log's marker.
+    /// The numbers of early appends that were queued, and that were reported.
     queued: AtomicU64,
     written: AtomicU64,
-    /// Whether an early append without messages was reported since the syncer last looked.
-    has_written_commands: AtomicBool,
+    /// Whether an early append with messages was queued since the syncer last looked. Only those keep the log's marker.
+    has_new_messages: AtomicBool,
     /// Whether a disposable append was queued since the last membership.
     has_disposable: AtomicBool,
     is_syncer_running: AtomicBool,
@@ -120,7 +120,7 @@ impl EarlyAcks {
             counted: Notify::new(),
             queued: AtomicU64::new(0),
             written: AtomicU64::new(0),
-            has_written_commands: AtomicBool::new(false),
+            has_new_messages: AtomicBool::new(false),
             has_disposable: AtomicBool::new(false),
             is_syncer_running: AtomicBool::new(false),
         });
@@ -170,7 +170,9 @@ impl EarlyAcks {
             }
             Some(last) => self.begin_own_append(entries, last, asked),
         };
-        if matches!(appending.mode, AppendMode::Early(1..)) {
+        if let AppendMode::Early(messages) = appending.mode {
+            self.has_new_messages.fetch_or(messages > 0, Ordering::SeqCst);
+            // Also without messages or a marker: if a voter is away, only the syncer makes the leader's own write count.
             self.on_queued();
         }
         appending
@@ -252,10 +254,8 @@ impl EarlyAcks {
             }
             None => report.io_completed(Ok(())),
         }
-        match appending.mode {
-            AppendMode::Early(0) => self.has_written_commands.store(true, Ordering::SeqCst),
-            AppendMode::Early(_) => _ = self.written.fetch_add(1, Ordering::SeqCst),
-            AppendMode::Synced | AppendMode::Disposable => {}
+        if matches!(appending.mode, AppendMode::Early(_)) {
+            self.written.fetch_add(1, Ordering::SeqCst);
         }
     }
 
@@ -396,21 +396,25 @@ fn is_disposable(entry: &Entry) -> bool {
     }
 }
 
-/// `covered` is the number of early appends with messages for which a sync has begun.
+/// `covered` is the number of early appends for which a sync has begun.
 async fn sync_until_idle(early: Weak<EarlyAcks>, mut covered: u64) {
-    let mut idle = 0;
+    let (mut idle, mut without_messages) = (0, 0);
     loop {
         let Some(millis) = early.upgrade().map(|early| early.peers.millis()) else { return };
         tokio::time::sleep(Duration::from_millis(SYNC_INTERVAL_MILLIS - millis % SYNC_INTERVAL_MILLIS)).await;
         let Some(early) = early.upgrade() else { return };
         let written = early.written.load(Ordering::SeqCst);
         idle = if early.queued.load(Ordering::SeqCst) == covered { idle + 1 } else { 0 };
-        let has_commands = early.has_written_commands.swap(false, Ordering::SeqCst);
-        if std::mem::replace(&mut covered, written) != written || has_commands {
+        let has_messages = early.has_new_messages.swap(false, Ordering::SeqCst);
+        without_messages = if has_messages { 0 } else { without_messages + 1 };
+        if std::mem::replace(&mut covered, written) != written {
             early.sync(Box::new(drop));
         }
-        if idle >= IDLE_INTERVALS {
+        if idle >= IDLE_INTERVALS || without_messages >= IDLE_INTERVALS {
+            without_messages = 0;
             early.log.end_early(Box::new(drop));
+        }
+        if idle >= IDLE_INTERVALS {
             early.is_syncer_running.store(false, Ordering::SeqCst);
             // An append in between saw this task running, and relies on it.
             if early.queued.load(Ordering::SeqCst) == covered

@@ -1,4 +1,6 @@
-//! Entries that a group with one member commits without a sync.
+//! Entries without messages that may commit before their sync.
+
+use std::time::Duration;
 
 use levee_raft::{Group, JoinMode, SyncWaiver};
 use levee_storage::{MemoryDisk, Sync};
@@ -51,6 +53,27 @@ async fn a_quorum_of_several_members_syncs_a_disposable_entry() {
     let index = put_disposable(&group, "kept").await;
 
     assert!(cluster.nodes.values().filter(|node| survives_power_cut(&node.disk, index)).count() >= 2);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_early_entry_without_messages_commits_when_a_voter_is_away_and_the_leader_writes_last() {
+    let (mut cluster, group) = founded(3).await;
+    put(&group, "before").await.unwrap();
+    cluster.converged(GROUP, 1).await;
+    let leader = cluster.leader(GROUP).await;
+    cluster.kill(leader % 3 + 1);
+    let leader = &cluster.nodes[&leader];
+    leader.disk.pause();
+
+    let waiver = SyncWaiver { is_early: true, is_disposable: false };
+    let mut proposal = group.propose_command(None, payload("progress"), waiver);
+    let too_soon = tokio::time::timeout(Duration::from_millis(300), &mut proposal).await;
+    assert!(too_soon.is_err(), "acknowledged by one disk of three: {too_soon:?}");
+    leader.disk.resume();
+    while leader.storage.step() {}
+
+    let outcome = tokio::time::timeout(Duration::from_secs(5), proposal).await.expect("it must not hang");
+    outcome.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
