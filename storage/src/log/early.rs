@@ -125,12 +125,13 @@ impl Early {
     ) -> Admission {
         let mut state = self.state.lock();
         if !state.is_marked {
-            if messages == 0 {
+            // The log needs its row even without a marker, because other replicas may lose an entry that this one syncs.
+            let has_row = self.is_used.swap(true, Ordering::AcqRel);
+            if messages == 0 && has_row {
                 return Admission::Synced;
             }
-            state.is_marked = true;
-            self.is_used.store(true, Ordering::Release);
-            return Admission::Marked(self.encode(true, boot));
+            state.is_marked = messages > 0;
+            return Admission::Marked(self.encode(state.is_marked, boot));
         }
         state.forget_synced(syncs);
         let total = state.unsynced.iter().fold(messages, |total, span| total.saturating_add(span.messages));
@@ -254,6 +255,17 @@ mod tests {
 
         assert_eq!(early.admit((2, 0), &boot, &syncs, now()), Admission::Synced);
         assert!(!early.is_marked());
+    }
+
+    #[test]
+    fn a_first_append_without_messages_stores_a_row_without_a_marker() {
+        let (boot, syncs) = (Boot::of_memory(MemoryDisk::new()), SyncCounts::default());
+        let early = Early::default();
+
+        let admitted = [1, 2].map(|index| early.admit((index, 0), &boot, &syncs, now()));
+
+        assert_eq!(admitted, [Admission::Marked(vec![0]), Admission::Synced]);
+        assert!(early.is_used() && !early.is_marked());
     }
 
     #[test]
