@@ -235,8 +235,10 @@ impl Segment {
         };
         match cached {
             Ok(bytes) if bytes == wanted => Ok(()),
-            // This file system does not tell what it has cached.
-            Err(rustix::io::Errno::OPNOTSUPP) => disk_waits::possible(read),
+            // This file system does not tell what it has cached. A large read is worth a thread's wake-up in any case.
+            Err(rustix::io::Errno::OPNOTSUPP) if wanted < DIRECT_BYTES_MIN as usize => {
+                disk_waits::possible(read)
+            }
             Ok(_) | Err(_) => disk_waits::certain(read),
         }
     }
