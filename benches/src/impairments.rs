@@ -85,6 +85,22 @@ pub async fn measure(binaries: &Binaries, side: Side, fault: Fault, length: Dura
     }
 }
 
+/// A new disk for each server.
+pub(crate) fn disks(nodes: usize) -> Result<Vec<Disk>> {
+    (0..nodes).map(|_| Disk::mount(DISK_MIB)).collect()
+}
+
+/// One server of a side on each disk.
+pub(crate) fn setup_on(disks: &[Disk], binaries: &Binaries, side: Side) -> Result<Setup> {
+    Ok(Setup {
+        nodes: disks.len(),
+        program: Some(Program::at(binaries.of(side)).context("--help tells how to name it")?),
+        jetstream: if side == Side::NatsSynced { "sync_interval: always" } else { "" }.to_owned(),
+        stores: disks.iter().map(|disk| disk.path().join("store")).collect(),
+        ..Setup::default()
+    })
+}
+
 #[derive(Clone, Copy)]
 struct Roles {
     leader: usize,
@@ -96,16 +112,9 @@ struct Roles {
 impl Machines {
     async fn start(binaries: &Binaries, side: Side) -> Result<Self> {
         let network = Network::new(NODES)?;
-        let disks: Vec<Disk> = (0..NODES).map(|_| Disk::mount(DISK_MIB)).collect::<Result<_>>()?;
-        let cluster = Cluster::with(Setup {
-            nodes: NODES,
-            program: Some(Program::at(binaries.of(side)).context("--help tells how to name it")?),
-            jetstream: if side == Side::NatsSynced { "sync_interval: always" } else { "" }.to_owned(),
-            hosts: network.hosts(),
-            stores: disks.iter().map(|disk| disk.path().join("store")).collect(),
-            ..Setup::default()
-        })
-        .await?;
+        let disks = disks(NODES)?;
+        let cluster =
+            Cluster::with(Setup { hosts: network.hosts(), ..setup_on(&disks, binaries, side)? }).await?;
         Ok(Self { cluster, disks, network })
     }
 

@@ -24,6 +24,7 @@
 //! | [`backup`] | backups and restores, for the `backup` binary |
 //! | [`clusters`] | larger clusters, for the `clusters` binary |
 //! | [`impairments`] | bad disks and broken links, for the `failover` binary |
+//! | [`power_cut`] | what a power cut loses, for the `failover` binary |
 //! | [`results`] | runs as lines of JSON |
 //! | [`micro`] | individual components, for timing and for counting instructions |
 //! | [`report`] | medians, ratios, tables, charts, the results page |
@@ -41,6 +42,7 @@ pub mod micro;
 pub mod mqtt;
 pub mod options;
 pub mod pace;
+pub mod power_cut;
 pub mod process;
 pub mod report;
 pub mod results;

@@ -273,19 +273,12 @@ async fn a_diverged_follower_catches_up_by_difference_through_power_cuts() -> Re
     catch_up.check(&site.cluster).await
 }
 
-/// Publishes to a stream until a power cut. Returns how many messages were acknowledged before it, and how
+/// Publishes to a memory stream until a power cut. Returns how many messages were acknowledged before it, and how
 /// many of those were lost.
-async fn count_lost(
-    nodes: usize,
-    program: Option<Program>,
-    jetstream: &str,
-    storage: StorageType,
-) -> Result<(usize, usize)> {
-    let jetstream = jetstream.to_owned();
-    let setup = Setup { nodes, program, jetstream, ..Setup::default() };
-    let mut site = Site::new(setup, disks(nodes)?).await?;
+async fn count_lost_in_memory() -> Result<(usize, usize)> {
+    let mut site = Site::new(Setup::default(), disks(1)?).await?;
     let js = patient(site.cluster.client(0).await?);
-    js.create_stream(Config { storage, ..config("LOST", nodes) }).await?;
+    js.create_stream(Config { storage: StorageType::Memory, ..config("LOST", 1) }).await?;
     // Let the writes from startup reach the disks.
     tokio::time::sleep(Duration::from_secs(1)).await;
     let (story, mut work) = (Story::default(), Work::default());
@@ -320,7 +313,7 @@ async fn a_stream_in_memory_shows_that_a_cut_loses_what_is_not_synced() -> Resul
     if let Err(error) = disks(1) {
         return skip::unprivileged(NAME, &format!("{error:#}"));
     }
-    let (told, lost) = count_lost(1, None, "", StorageType::Memory).await?;
+    let (told, lost) = count_lost_in_memory().await?;
     println!("{lost} of {told} acknowledged messages in memory are lost");
     ensure!(told > 100 && lost > 0, "{lost} of {told} are lost");
     Ok(())
@@ -634,25 +627,6 @@ async fn publish_after(client: &Client, what: &str, kept: &mut BTreeSet<String>)
         })
         .await?;
         kept.insert(text);
-    }
-    Ok(())
-}
-
-/// For deploy/docs/build/durability.md: the same cut with nats-server.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "measures another server; run it to renew the figures"]
-async fn what_nats_server_loses_in_the_same_cut() -> Result<()> {
-    let server = tools::nats_server().context("LEVEE_NATS_SERVER")?;
-    let levee = Program::subject()?;
-    for nodes in [1, 3] {
-        for (name, program, options) in [
-            ("nats-server", &server, ""),
-            ("nats-server, sync_interval: always", &server, "sync_interval: always"),
-            ("levee", &levee, ""),
-        ] {
-            let (told, lost) = count_lost(nodes, Some(program.clone()), options, StorageType::File).await?;
-            println!("FIGURE {name}, nodes: {nodes}, acknowledged: {told}, lost: {lost}");
-        }
     }
     Ok(())
 }

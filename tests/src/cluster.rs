@@ -252,6 +252,16 @@ impl Cluster {
         Ok(())
     }
 
+    /// Kills all nodes without printing their logs, as dropping the cluster would.
+    ///
+    /// # Errors
+    /// When a process can not be killed.
+    pub fn end_quietly(mut self) -> Result<()> {
+        self.kill_all(|| ())?;
+        self.nodes.clear();
+        Ok(())
+    }
+
     /// Sends SIGSTOP, which suspends the process until [`resume`](Self::resume).
     ///
     /// # Errors

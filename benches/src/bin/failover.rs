@@ -1,4 +1,4 @@
-//! Measures failure detection on three servers: how long a frozen leader, a bad disk or a broken link stalls a publisher, and
+//! Measures failures: what a power cut loses, how long a frozen leader, a bad disk or a broken link stalls a publisher, and
 //! whether healthy leaders are ever replaced.
 
 use std::path::PathBuf;
@@ -8,6 +8,7 @@ use anyhow::{Context as _, bail, ensure};
 use clap::{Parser, ValueEnum};
 use levee_benches::client::Client;
 use levee_benches::impairments::{self, Fault};
+use levee_benches::power_cut;
 use levee_benches::servers::{Binaries, Servers, Side};
 use levee_benches::setup::{self, Storage};
 use levee_tests::network;
@@ -21,7 +22,7 @@ const REST: Duration = Duration::from_secs(2);
 /// Marks the result among the output of a measuring process.
 const RESULT: &str = "result: ";
 
-/// Impairs disks and links beside nats-server, freezes stream leaders with SIGSTOP, and then counts elections while nothing fails.
+/// Cuts the power and impairs disks and links beside nats-server, freezes stream leaders with SIGSTOP, and then counts elections while nothing fails.
 #[derive(Debug, Parser)]
 struct Options {
     /// The levee binary. Default: the one that cargo builds, next to this program.
@@ -30,10 +31,13 @@ struct Options {
     /// The path of nats-server. Default: `LEVEE_NATS_SERVER`.
     #[arg(long)]
     nats_server: Option<PathBuf>,
+    /// How many seconds after a stream's creation the power is cut. The cuts need root, and 0 leaves them out.
+    #[arg(long, value_delimiter = ',', default_value = "10,45")]
+    cut_seconds: Vec<u64>,
     /// The faults of disks and links. Default: all.
     #[arg(long, value_delimiter = ',')]
     faults: Vec<Fault>,
-    /// The servers that get these faults. Default: all.
+    /// The servers that get these cuts and faults. Default: all.
     #[arg(long, value_delimiter = ',')]
     sides: Vec<Side>,
     /// For how many seconds each of these faults stays. They need root, and 0 leaves them out.
@@ -45,7 +49,7 @@ struct Options {
     /// For how many seconds elections are counted. Load the machine meanwhile.
     #[arg(long, default_value_t = 600)]
     steady: u64,
-    /// Where the servers keep their data while they run. The impaired disks are in `TMPDIR`.
+    /// Where the servers keep their data while they run. The emulated disks are in `TMPDIR`.
     #[arg(long, default_value = ".")]
     scratch: PathBuf,
 }
@@ -56,9 +60,12 @@ fn main() -> anyhow::Result<()> {
     if let (true, [fault], [side]) = (network::is_within(), &options.faults[..], &options.sides[..]) {
         let measured =
             impairments::measure(&binaries, *side, *fault, Duration::from_secs(options.fault_seconds));
-        let waits = tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(measured)?;
+        let waits = run(measured)?;
         println!("{RESULT}{:.2} / {:.2}", waits.longest.as_secs_f64(), waits.at_end.as_secs_f64());
         return Ok(());
+    }
+    if options.cut_seconds != [0] {
+        power_cuts(&binaries, or_all(&options.sides), &options.cut_seconds)?;
     }
     if options.fault_seconds > 0 {
         faults(&binaries, or_all(&options.faults), or_all(&options.sides), options.fault_seconds)?;
@@ -77,30 +84,64 @@ fn or_all<T: ValueEnum>(selected: &[T]) -> &[T] {
     if selected.is_empty() { T::value_variants() } else { selected }
 }
 
-/// Prints a table with a row for each fault. The sides run at the same time, because they mostly wait.
+/// Prints a table with a row for each fault.
 fn faults(binaries: &Binaries, faults: &[Fault], sides: &[Side], seconds: u64) -> anyhow::Result<()> {
     if let Some(why) = network::unavailable() {
         bail!("{why}; --fault-seconds 0 leaves out the faults of disks and links");
     }
-    let names: Vec<_> = sides.iter().map(|side| side.name()).collect();
     println!(
         "The longest wait for a PubAck in {seconds} s of a fault / in their last quarter, in seconds:\n"
     );
-    println!("| fault | {} |\n|---|{}", names.join(" | "), "--:|".repeat(sides.len()));
-    let mut failures = Vec::new();
-    for &fault in faults {
+    table("fault", faults, argument, sides, |&fault, side| measure_apart(binaries, side, fault, seconds))
+}
+
+/// Prints a table with a row for each time of the cut, on one server and on three.
+fn power_cuts(binaries: &Binaries, sides: &[Side], times: &[u64]) -> anyhow::Result<()> {
+    println!("Acknowledged messages that a power cut lost:\n");
+    let rows: Vec<_> = times.iter().flat_map(|&seconds| [(1, seconds), (NODES, seconds)]).collect();
+    let name = |(nodes, seconds): &(usize, u64)| format!("R{nodes}, after {seconds} s");
+    table("cut", &rows, name, sides, |&(nodes, seconds), side| {
+        let outcome = run(power_cut::measure(binaries, side, nodes, Duration::from_secs(seconds)))
+            .with_context(|| format!("R{nodes} on {} failed", side.name()))?;
+        let extent = match outcome.oldest_lost {
+            _ if outcome.is_stream_gone => ", and the stream".to_owned(),
+            Some(age) => format!(", the last {:.1} s", age.as_secs_f64()),
+            None => String::new(),
+        };
+        Ok(format!("{} of {}{extent}", outcome.lost, outcome.acknowledged))
+    })?;
+    println!();
+    Ok(())
+}
+
+/// Measures and prints one row after the other. The sides run at the same time, because they mostly wait.
+fn table<Row: Sync>(
+    heading: &str,
+    rows: &[Row],
+    name: impl Fn(&Row) -> String,
+    sides: &[Side],
+    measure: impl Fn(&Row, Side) -> anyhow::Result<String> + Sync,
+) -> anyhow::Result<()> {
+    let names: Vec<_> = sides.iter().map(|side| side.name()).collect();
+    println!("| {heading} | {} |\n|---|{}", names.join(" | "), "--:|".repeat(sides.len()));
+    let (measure, mut failures) = (&measure, Vec::new());
+    for row in rows {
         let mut cells: Vec<anyhow::Result<String>> = sides.iter().map(|_| Ok(String::new())).collect();
         std::thread::scope(|threads| {
             for (cell, &side) in cells.iter_mut().zip(sides) {
-                threads.spawn(move || *cell = measure_apart(binaries, side, fault, seconds));
+                threads.spawn(move || *cell = measure(row, side));
             }
         });
         let texts: Vec<_> = cells.iter().map(|cell| cell.as_deref().unwrap_or("failed")).collect();
-        println!("| {} | {} |", argument(&fault), texts.join(" | "));
+        println!("| {} | {} |", name(row), texts.join(" | "));
         failures.extend(cells.into_iter().filter_map(Result::err).map(|error| format!("{error:#}")));
     }
     ensure!(failures.is_empty(), "{}", failures.join("\n"));
     Ok(())
+}
+
+fn run<T>(measurement: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(measurement)
 }
 
 /// Runs this program again for one cell of the table, in a network of its own.

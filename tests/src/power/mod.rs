@@ -73,6 +73,14 @@ impl Disk {
         state.device.cut(loss, chance).context("the medium")
     }
 
+    /// Like [`cut`](Self::cut), and loses every unflushed write.
+    ///
+    /// # Errors
+    /// When the medium can not be written.
+    pub fn cut_unflushed(&self) -> Result<()> {
+        self.cut(Loss::Everything, &mut rand::rng()).map(drop)
+    }
+
     /// Waits at most `limit` until there are unflushed writes, which exist for a few microseconds in each
     /// fsync.
     pub fn wait_for_unflushed(&self, limit: Duration) {
