@@ -63,6 +63,7 @@ async fn commands_keep_their_fields_on_a_healthy_server() -> Result<()> {
     fields.run(&server, "option unset", "S compression").await?;
     fields.run(&server, "lanes", "S worker").await?;
     fields.run(&server, "redrive", "S --dry-run").await?;
+    fields.run(&server, "rewind", "S worker --to 1h").await?;
     fields.poll(&server, "audit", "", "consumer.create").await?;
     fields.run(&server, "scrub", "S").await?;
 
