@@ -146,8 +146,12 @@ async fn run_on_both(list: &str, nodes: usize) -> Result<()> {
     };
     // A cluster of nats-server now and then gets stuck in these operations. One pass proves the patterns.
     let on_reference = async {
-        let Err(error) = run_list(reference.clone(), cli.clone(), list, nodes).await else { return Ok(()) };
-        println!("the first run on nats-server failed: {error:#}");
+        for _ in 0..2 {
+            let Err(error) = run_list(reference.clone(), cli.clone(), list, nodes).await else {
+                return Ok(());
+            };
+            println!("a run on nats-server failed: {error:#}");
+        }
         run_list(reference, cli.clone(), list, nodes).await
     };
     let (on_reference, on_subject) =
