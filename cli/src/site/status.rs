@@ -107,6 +107,10 @@ impl Status {
         for part in parts {
             summary.append(part);
         }
+        // A standby notices a moment later than its link that the other site is gone.
+        for lag in summary.streams.iter_mut().flat_map(|stream| &mut stream.item.origins) {
+            lag.connected &= !summary.links.iter().any(|link| link.site == lag.site && !link.connected);
+        }
         for here in without_jetstream {
             summary.notes.extend(clients::status_notes(here).await);
         }
