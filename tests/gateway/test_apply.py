@@ -212,7 +212,7 @@ async def test_the_json_of_the_nats_cli_gives_the_streams_and_consumers_that_it_
     flags = "--subjects s.> --max-age 1y --dupe-window 500ms --defaults --output"
     nats_cli(old, "stream", "add", "S", *flags.split(), stream)
     nats_cli(old, "stream", "add", "--config", stream)
-    nats_cli(old, *"consumer add S w --pull --wait 1500ms --defaults --output".split(), worker)
+    nats_cli(old, "consumer", "add", "S", "w", "--pull", "--wait", "1500ms", "--defaults", "--output", worker)
     nats_cli(old, "consumer", "add", "S", "--config", worker)
     info = nats_cli(old, "consumer", "info", "S", "w", "--json")
 
