@@ -301,6 +301,29 @@ async fn a_prune_keeps_an_archived_backup_while_no_other_is_intact() -> Result<(
 }
 
 #[tokio::test]
+async fn a_prune_keeps_an_intact_backup_of_each_lost_cluster() -> Result<()> {
+    let (_lost, client, mut backups) = bucket().await?;
+    add_segment(&client, &backups, "S.a").await?;
+    backups.flip(&add_segment(&client, &backups, "S.b").await?)?;
+    backups.fails("verify", PROBLEMS, "damaged").await?;
+    for messages in [3, 0] {
+        let (cluster, client, _) = single().await?;
+        backups.connect(&cluster, "sys");
+        create(&client, "S", json!({})).await?;
+        for _ in 0..messages {
+            client.request("S.a", "new".into()).await?;
+        }
+        backups.create().await?;
+    }
+    let before = ids(&backups).await?;
+
+    backups.ok("prune --keep-last 1").await?;
+
+    assert_eq!(ids(&backups).await?, before[before.len() - 4..]);
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_backup_says_how_long_the_bucket_protects_its_parts() -> Result<()> {
     let (_cluster, client, backups) = bucket().await?;
     let warns = async |words: &str, text: &str| {

@@ -214,6 +214,28 @@ fn of_unknown_needs(error: Error) -> Error {
     }
 }
 
+/// The latest complete backup among `ids`, and the latest without known damage. If there is none without, any that is withheld may be
+/// the only one that can be restored.
+async fn last_resorts(
+    repository: &Repository,
+    findings: &Findings,
+    ids: &[String],
+) -> Result<Vec<String>, Error> {
+    let (mut complete, mut withheld) = (None, Vec::new());
+    for id in ids.iter().rev() {
+        let Some(manifest) = usable(repository.manifest(id).await)? else { continue };
+        if manifest.left_out.is_empty() {
+            complete.get_or_insert_with(|| id.clone());
+            match findings.damage_of(repository, &manifest).await? {
+                None => return Ok(complete.into_iter().chain([id.clone()]).collect()),
+                Some(Error::Withheld { .. }) => withheld.push(id.clone()),
+                Some(_) => {}
+            }
+        }
+    }
+    Ok(complete.into_iter().chain(withheld).collect())
+}
+
 /// Applies the rules.
 async fn select(repository: &Repository, options: &Options, findings: &Findings) -> Result<Selection, Error> {
     let mut ids = repository.ids().await?;
@@ -228,35 +250,23 @@ async fn select(repository: &Repository, options: &Options, findings: &Findings)
     let all = ids.clone();
     ids.retain(|id| !options.remove.contains(id));
     if options.keep_last.is_some() || options.keep_within.is_some() {
-        let (mut complete, mut intact, mut archived) = (None, None, None);
-        for id in ids.iter().rev() {
-            let Some(manifest) = usable(repository.manifest(id).await)? else { continue };
-            if manifest.left_out.is_empty() {
-                complete.get_or_insert_with(|| id.clone());
-                match findings.damage_of(repository, &manifest).await? {
-                    None => {
-                        intact = Some(id.clone());
-                        break;
-                    }
-                    Some(Error::Withheld { .. }) if archived.is_none() => archived = Some(id.clone()),
-                    Some(_) => {}
-                }
+        let mut needed = last_resorts(repository, findings, &ids).await?;
+        let mut latest = ids.last().cloned();
+        // A cluster may have been lost again before the first loss was made up for.
+        while let Some(id) = latest {
+            let search = loss::before(repository, &repository.manifest(&id).await?, |_, _| true).await?;
+            latest = search.loss.map(|loss| loss.last_good);
+            if let Some(last_good) = &latest {
+                let until_loss = &ids[..ids.partition_point(|id| id <= last_good)];
+                needed.extend(last_resorts(repository, findings, until_loss).await?);
+                needed.push(last_good.clone());
             }
         }
-        let lost = match ids.last() {
-            Some(latest) => {
-                loss::before(repository, &repository.manifest(latest).await?, |_, _| true).await?.loss
-            }
-            None => None,
-        };
-        let needed = [complete, intact.or(archived), lost.map(|lost| lost.last_good)];
         let recent = ids.split_off(ids.len().saturating_sub(options.keep_last.unwrap_or(1).max(1)));
         let age = |within: Duration| i64::try_from(within.as_nanos()).unwrap_or(i64::MAX);
         let oldest =
             options.keep_within.map(|within| format::id_at(crate::now().saturating_sub(age(within)).max(0)));
-        ids.retain(|id| {
-            needed.iter().flatten().any(|one| one == id) || oldest.as_ref().is_some_and(|oldest| id >= oldest)
-        });
+        ids.retain(|id| needed.contains(id) || oldest.as_ref().is_some_and(|oldest| id >= oldest));
         ids.extend(recent);
     }
     let (mut kept, mut removed): (Vec<String>, Vec<String>) =
