@@ -255,6 +255,10 @@ async fn select(repository: &Repository, options: &Options, findings: &Findings)
         // A cluster may have been lost again before the first loss was made up for.
         while let Some(id) = latest {
             let search = loss::before(repository, &repository.manifest(&id).await?, |_, _| true).await?;
+            // It may be a lost cluster's last, and be readable again when the prune deletes.
+            if let Some(Error::Withheld { name, .. }) = &search.unread {
+                needed.extend(ids.iter().find(|id| *name == format!("{BACKUPS}/{id}")).cloned());
+            }
             latest = search.loss.map(|loss| loss.last_good);
             if let Some(last_good) = &latest {
                 let until_loss = &ids[..ids.partition_point(|id| id <= last_good)];
