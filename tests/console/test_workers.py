@@ -66,6 +66,18 @@ async def test_originals_return_to_one_consumer_survive_a_crash_and_can_fail_aga
     assert await fail(node, await nats(node), 4) == originals
 
 
+async def test_a_rewind_forgets_no_original_that_is_returned_meanwhile(node, nats):
+    await failed_orders(node, await nats(node), 4, retention="interest")
+    rewind = {"seq": {"to": {"time": (await node.api.jetstream("STREAM.INFO.S"))["ts"]}}}
+
+    redrive = asyncio.create_task(node.levee("redrive", "DEAD", "--keep"))
+    while not redrive.done():
+        await node.api.jetstream("CONSUMER.RESET.S.billing", rewind)
+    await redrive
+
+    assert await pending(node, "billing") == [4]
+
+
 async def test_the_console_returns_to_the_failed_consumer_by_default(node, nats, page):
     await failed_orders(node, await nats(node))
     await page.goto(node.console + "#/events/dead/DEAD")

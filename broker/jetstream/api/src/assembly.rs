@@ -74,6 +74,7 @@ impl JetStream {
                 local_api,
                 lanes: Lanes::default(),
                 option_locks: OptionLocks::default(),
+                return_locks: OptionLocks::default(),
                 finalizer: crate::upgrade::automatic::Finalizer::default(),
                 api_stats: ApiStats::default(),
                 frontend_endpoints: FrontendEndpoints::default(),

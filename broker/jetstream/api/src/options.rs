@@ -2,4 +2,4 @@
 
 mod locks;
 
-pub(crate) use self::locks::{OptionLocks, OptionsGuard};
+pub(crate) use self::locks::{Key as LockKey, OptionLocks, OptionsGuard};

@@ -63,4 +63,6 @@ pub struct JetStream {
     pub(crate) lanes: Lanes,
     /// The order of the requests that write one configuration.
     pub(crate) option_locks: OptionLocks,
+    /// The order of a consumer's returns and rewinds.
+    pub(crate) return_locks: OptionLocks,
 }

@@ -15,12 +15,14 @@ use levee_replica::stream::LeaderHandle;
 
 use crate::api::context::{ApiResult, Context, non_idempotent_failure, non_retryable};
 use crate::api::{consumer_info, sourcing};
+use crate::options::LockKey;
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let position = codec::decode_reset_position(cx.body)?;
     let (request, page) = if position.is_some() { Default::default() } else { codec::decode_reset(cx.body)? };
     let led = cx.local_leader()?;
     let name = cx.consumer()?;
+    let _alone = cx.jetstream.return_locks.exclusive(lock_key(&led, &name)).await;
     let now = cx.jetstream.server.clock().now();
     let seq = match position {
         Some(position) => {
@@ -45,6 +47,13 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         sourcing::show_origin(config, &led, page);
     }
     Ok(cx.request.endpoint.success(&ConsumerReset { info, reset_seq }))
+}
+
+/// A reset holds this lock until it is applied, and returns share it. A rewind would otherwise forget a message that is returned after
+/// it has chosen its sequence.
+pub(super) fn lock_key(led: &LeaderHandle, name: &ConsumerName) -> LockKey {
+    let assignment = led.replica.assignment();
+    (assignment.account.clone(), assignment.config.name.clone(), Some(name.clone()))
 }
 
 /// Refuses a position for the reasons that are the same in all partitions.

@@ -6,10 +6,11 @@ use levee_protocol::api::{ApiError, MessageSelector};
 use levee_protocol::record::Record;
 
 use crate::api::context::{ApiResult, Context, non_idempotent_failure};
-use crate::api::message;
+use crate::api::{consumer_reset, message};
 
 pub(super) async fn handle(cx: &Context<'_>, ReturnRequest(original): ReturnRequest) -> ApiResult {
     let (led, name) = (cx.local_leader()?, cx.consumer()?);
+    let _no_reset = cx.jetstream.return_locks.shared(consumer_reset::lock_key(&led, &name)).await;
     let record = find_original(cx, original).await?;
     let now = led.replica.now(cx.jetstream.server.clock());
     let checked =

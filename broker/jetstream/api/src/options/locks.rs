@@ -14,7 +14,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 const SHARES: u32 = 1 << 24;
 
 /// An account, a stream, and perhaps one of its consumers.
-type Key = (AccountName, String, Option<ConsumerName>);
+pub(crate) type Key = (AccountName, String, Option<ConsumerName>);
 
 /// The locks that requests hold or wait for.
 #[derive(Default)]

@@ -279,6 +279,7 @@ async fn execute(
         }
         Operation::ResetToTime(name, time) => {
             catch_up::before(&context(Endpoint::ConsumerReset)).await;
+            let _alone = jetstream.return_locks.exclusive(consumer_reset::lock_key(led, &name)).await;
             let seq = consumer_reset::resolve(led, &name, ResetPosition::Time(time))?;
             let now = jetstream.server.clock().now();
             propose(led, &StreamCommand::ResetConsumer { now, name, seq }).await?;
