@@ -7,8 +7,8 @@ mod disk;
 mod encryption;
 pub(crate) mod files;
 pub(crate) mod handshake;
+mod metadata;
 pub(crate) mod network;
-mod sinks;
 mod tiering;
 
 use std::process::ExitCode;
@@ -133,7 +133,7 @@ impl Check {
             findings.push(tiering::check(settings).await);
         }
         findings.extend(config.jetstream.iter().flat_map(encryption::check));
-        findings.extend(sinks::check(&config));
+        findings.extend(metadata::check(&config));
         findings
     }
 }

@@ -7,6 +7,7 @@ use levee_tests::wait::{PATIENCE, wait_until};
 use levee_tests::{skip, tools};
 use serde_json::{Value, json};
 
+use crate::check::expect;
 use crate::command::{Finished, PROBLEMS, create_stream, levee};
 use crate::package::shell;
 
@@ -60,6 +61,22 @@ async fn a_reload_takes_an_account_away_only_once_it_has_no_streams() -> Result<
     api_ok(&cluster.client(0).await?, "STREAM.DELETE.INVOICES", &Value::Null).await?;
     assert_eq!(reload(&cluster, "FINANCE {", "SALES {").await?.stdout, "Reloaded.\n");
     Ok(())
+}
+
+#[tokio::test]
+async fn check_finds_an_account_that_the_file_lacks_while_the_server_runs() -> Result<()> {
+    let cluster = with_invoices(ACCOUNTS).await?;
+    let check =
+        async |code: i32| levee(cluster.dir(), &["check", "-c", "n1.conf", "--json"]).await?.json(code);
+    check(0).await?;
+
+    cluster.reword(0, &[("BILLING {", "FINANCE {")])?;
+    let (report, line) = (check(PROBLEMS).await?, "removed_accounts: [\"BILLING\"]");
+    expect(&report, "accounts", "failed", "its stream INVOICES")?;
+    expect(&report, "accounts", "failed", line)?;
+
+    cluster.reword(0, &[("levee {", &format!("levee {{\n{line}\n"))])?;
+    check(0).await.map(drop)
 }
 
 #[tokio::test]

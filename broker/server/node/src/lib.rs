@@ -35,6 +35,7 @@ use levee_frontend::listener::AcceptGate;
 use levee_frontend::nats::Sessions;
 use levee_frontend::settings;
 use levee_jetstream::JetStream;
+pub use levee_jetstream::health::check_accounts;
 use levee_jetstream::proxy::Proxy;
 use levee_meta::identity::NODE_ID_ROW;
 use levee_monitor::Monitor;

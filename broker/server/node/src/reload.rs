@@ -28,7 +28,9 @@ impl Node {
         if let Some(jetstream) = &self.jetstream {
             jetstream.check_fsync_policy(&config.levee.fsync).map_err(ConfigError::Invalid)?;
             let old = Arc::clone(&self.active_config.load().config);
-            health::check_accounts(jetstream, Some(&*old), &config).map_err(ConfigError::Invalid)?;
+            let accounts =
+                jetstream.nodes.meta().read(|meta| health::check_accounts(meta, Some(&*old), &config));
+            accounts.map_err(ConfigError::Invalid)?;
         }
         let renewals = self.certificates.prepare(&config)?;
         Ok(Reload { node: self, config, renewals })

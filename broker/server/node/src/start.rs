@@ -450,7 +450,9 @@ impl Base {
     fn check_accounts(&self, Streams { jetstream, .. }: &Streams) -> Result<(), StartError> {
         let current = jetstream.as_ref().filter(|jetstream| readiness::knows_streams(jetstream.nodes.meta()));
         current
-            .map_or(Ok(()), |jetstream| health::check_accounts(jetstream, None, &self.config))
+            .map_or(Ok(()), |jetstream| {
+                jetstream.nodes.meta().read(|meta| health::check_accounts(meta, None, &self.config))
+            })
             .map_err(StartError::OrphanedStreams)
     }
 

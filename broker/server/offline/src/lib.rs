@@ -23,7 +23,7 @@ mod stream;
 
 use std::path::{Path, PathBuf};
 
-use levee_broker_core::meta::Resource;
+use levee_broker_core::meta::MetaMachine;
 use levee_protocol::ids::GroupId;
 use levee_storage::{DamagedFile, Encryption, ReadOnlyStore};
 pub use levee_storage::{is_in_use, is_store};
@@ -170,15 +170,15 @@ pub fn run(
     Ok(report)
 }
 
-/// The resources of all accounts, such as triggers, in the store in `dir`. A server may be running on it.
-pub fn resources(dir: &Path, encryption: Option<&Encryption>) -> Result<Vec<Resource>, Error> {
+/// The cluster's metadata, with its streams and triggers, as the store in `dir` has it. A server may be running on it.
+pub fn metadata(dir: &Path, encryption: Option<&Encryption>) -> Result<MetaMachine, Error> {
     let (store, mut problems) = (ReadOnlyStore::peek(dir, encryption)?, Vec::new());
     let catalog =
         Catalog::load(&store, LogOptions { checks_all: false, committed_only: false }, &mut problems);
-    if let Some(Problem { reason, .. }) = problems.pop() {
-        return Err(levee_storage::Error::Open { dir: dir.to_path_buf(), reason }.into());
-    }
-    Ok(catalog.meta.iter().flat_map(|meta| meta.resources().cloned()).collect())
+    catalog.meta.filter(|_| problems.is_empty()).ok_or_else(|| {
+        let reason = problems.pop().map(|problem| problem.reason).unwrap_or_default();
+        levee_storage::Error::Open { dir: dir.to_path_buf(), reason }.into()
+    })
 }
 
 fn read_stream(

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use levee_broker_core::meta::MetaMachine;
 use levee_config::Config;
 use levee_config::account::Accounts;
 use levee_config::jwt::KeyKind;
@@ -15,18 +16,19 @@ use crate::JetStream;
 #[must_use]
 pub fn missing_accounts(jetstream: &JetStream) -> Vec<Problem> {
     let (accounts, server) = (jetstream.server.accounts(), &jetstream.nodes.identity().name);
-    let problems =
-        streams_of(jetstream, |account| !accounts.may_have_streams(account)).map(|(account, streams)| {
-            let cause = cause(&account, accounts.exists(&account), &streams);
-            kinds::ACCOUNT_MISSING
-                .of(Affected { account: Some(account.to_string()), ..Affected::server(server) }, cause)
-        });
+    let missing =
+        jetstream.nodes.meta().read(|meta| streams_of(meta, |account| !accounts.may_have_streams(account)));
+    let problems = missing.into_iter().map(|(account, streams)| {
+        let cause = cause(&account, accounts.exists(&account), &streams);
+        kinds::ACCOUNT_MISSING
+            .of(Affected { account: Some(account.to_string()), ..Affected::server(server) }, cause)
+    });
     problems.collect()
 }
 
 /// Why the server must not run with the configuration `new`, with a line for each account whose streams it would leave behind. A
 /// later account of that name would get them. `old` is the configuration before a reload.
-pub fn check_accounts(jetstream: &JetStream, old: Option<&Config>, new: &Config) -> Result<(), String> {
+pub fn check_accounts(meta: &MetaMachine, old: Option<&Config>, new: &Config) -> Result<(), String> {
     // In operator mode the accounts come from the resolver, and a name is a key that no other tenant can get.
     if new.operator.is_some() {
         return Ok(());
@@ -37,7 +39,8 @@ pub fn check_accounts(jetstream: &JetStream, old: Option<&Config>, new: &Config)
         !after.contains(account.as_str())
             && before.as_ref().is_none_or(|names| names.contains(account.as_str()))
     };
-    let lines: Vec<String> = streams_of(jetstream, is_orphaned)
+    let lines: Vec<String> = streams_of(meta, is_orphaned)
+        .into_iter()
         .map(|(account, streams)| {
             let remedy = if account == AccountName::global() {
                 "configure no accounts"
@@ -63,24 +66,20 @@ fn accounted_for(config: &Config) -> BTreeSet<String> {
 }
 
 /// Each chosen account that has streams, with a phrase that names them.
-fn streams_of(
-    jetstream: &JetStream,
-    is_chosen: impl Fn(&AccountName) -> bool,
-) -> impl Iterator<Item = (AccountName, String)> {
+fn streams_of(meta: &MetaMachine, is_chosen: impl Fn(&AccountName) -> bool) -> Vec<(AccountName, String)> {
     let mut found = BTreeMap::<AccountName, BTreeSet<String>>::new();
-    jetstream.nodes.meta().read(|meta| {
-        for stream in meta.all_streams().filter(|stream| is_chosen(&stream.account)) {
-            found.entry(stream.account.clone()).or_default().insert(stream.config.whole_name().to_owned());
-        }
-    });
-    found.into_iter().map(|(account, mut streams)| {
+    for stream in meta.all_streams().filter(|stream| is_chosen(&stream.account)) {
+        found.entry(stream.account.clone()).or_default().insert(stream.config.whole_name().to_owned());
+    }
+    let phrases = found.into_iter().map(|(account, mut streams)| {
         let first = streams.pop_first().unwrap_or_default();
         let phrase = match streams.len() {
             0 => format!("its stream {first}"),
             more => format!("{first} and {more} more of its streams"),
         };
         (account, phrase)
-    })
+    });
+    phrases.collect()
 }
 
 /// The server does not know whether its peers have the account, so the deletion comes second and with its condition.
