@@ -103,3 +103,25 @@ async fn what_is_unfit_for_production_is_a_warning() -> Result<()> {
     let output = levee(dir.path(), &["check", "-c", "levee.conf", "--json"]).await?;
     expect(&serde_json::from_str(&output.stdout)?, "store", "warning", "is on tmpfs")
 }
+
+#[tokio::test]
+async fn a_permission_that_names_a_kafka_group_by_its_hash_is_refused() -> Result<()> {
+    let (dir, hash) = (Dir::new("check")?, "0a".repeat(32));
+    let of_empty_name = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
+
+    for (rule, is_refused) in [
+        (format!("publish {{ deny: '$KAFKA.group.~{hash}' }}"), true),
+        (format!("publish: '$KAFKA.transaction.shop.~{hash}.>'"), true),
+        (format!("publish {{ deny: '$KAFKA.group.~{of_empty_name}' }}"), false),
+        (format!("publish {{ deny: '$KAFKA.offset.~{hash}.>' }}"), false),
+        (format!("subscribe {{ deny: '$KAFKA.group.~{hash}' }}"), false),
+    ] {
+        let config = format!(
+            "port: -1\njetstream {{ store_dir: store }}\nlevee {{ kafka {{ listen: '127.0.0.1:0' }} }}\n\
+             authorization {{ users [{{ user: a, password: p, permissions {{ {rule} }} }}] }}"
+        );
+        let report = check(dir.path(), &config, if is_refused { PROBLEMS } else { 0 }).await?;
+        ensure!(report.to_string().contains("write the full name") == is_refused, "{rule}: {report:#}");
+    }
+    Ok(())
+}

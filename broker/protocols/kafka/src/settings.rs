@@ -9,6 +9,8 @@ use levee_config::frontends::{Field, FrontendBlock, NamedListener, PortLogin, Re
 use levee_config::tls::Tls;
 use levee_config::{Config, ConfigError, ConnectionTypes, Listen, Problem};
 use levee_kafka_groups::limits::TRANSACTION_TIMEOUT_MS_MAX;
+use levee_kafka_wire::permission::names_hash;
+use levee_protocol::subject::Filter;
 use levee_protocol::topic::PARTITIONS_MAX;
 
 const DEFAULT_PORT: u16 = 9092;
@@ -102,6 +104,21 @@ impl Listener {
     }
 }
 
+/// Refuses a permission that would have no effect, because in a deny list it would leave a group or a transactional id open.
+fn check_permissions(config: &Config) -> Result<(), ConfigError> {
+    for (login, account) in config.logins() {
+        let Some(grant) = &login.permissions else { continue };
+        let filters = grant.publish.allow.iter().chain(&grant.publish.deny);
+        if let Some(filter) = filters.map(Filter::as_str).find(|filter| names_hash(filter)) {
+            return Err(ConfigError::Invalid(format!(
+                "the permission {filter:?} in account {account} would have no effect: in place of `~` and the hash, write the \
+                 full name of the Kafka group or of that part of the transactional id, percent-encoded outside A-Za-z0-9_-"
+            )));
+        }
+    }
+    Ok(())
+}
+
 impl FrontendBlock for Settings {
     const KEY: &'static str = "levee.kafka";
     const NAME: &'static str = "Kafka clients";
@@ -152,6 +169,7 @@ impl FrontendBlock for Settings {
         if self.named.len() > NAMED_LISTENERS_MAX {
             return refuse(&format!(" has more than {NAMED_LISTENERS_MAX} listeners"));
         }
+        check_permissions(config)?;
         for port in config.frontend_ports().filter(|port| port.key == Self::KEY) {
             if let Some(name) = port.login.no_auth_user.filter(|name| !name.is_empty())
                 && config.logins().all(|(login, _)| login.user != name)
