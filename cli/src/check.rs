@@ -1,5 +1,6 @@
 //! `levee check`: tests a configuration and this machine before a server's first start. It leaves nothing behind.
 
+mod access;
 mod certificate;
 mod clock;
 mod configuration;

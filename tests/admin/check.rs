@@ -125,3 +125,43 @@ async fn a_permission_that_names_a_kafka_group_by_its_hash_is_refused() -> Resul
     }
     Ok(())
 }
+
+/// Fails unless the findings about access have these results, and begin with these texts.
+async fn expect_access(dir: &Path, config: &str, expected: &[(&str, &str)]) -> Result<()> {
+    let report = check(dir, &format!("port: -1\n{config}"), 0).await?;
+    let all = report["checks"].as_array().into_iter().flatten();
+    let found: Vec<&Value> = all.filter(|one| one["check"] == "access").collect();
+    ensure!(found.len() == expected.len(), "{config}: {report:#}");
+    for (one, (result, start)) in found.into_iter().zip(expected) {
+        let begins = one["detail"].as_str().is_some_and(|detail| detail.starts_with(start));
+        ensure!(one["result"] == *result && begins, "{config}: {one}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_port_that_only_the_certificates_of_the_client_port_close_is_named() -> Result<()> {
+    let place = Dir::new("check")?;
+    let dir = place.path();
+    levee(dir, &["certs"]).await?;
+    let tls = "tls { cert_file: certs/main/n1.pem, key_file: certs/main/n1.key, ca_file: certs/ca.pem, verify: true }";
+    let users = format!("{tls}\nauthorization {{ users [{{ user: a, password: p }}] }}");
+    let leaves = |own: &str| format!("leafnodes {{ host: 127.0.0.1, port: -1, {own} }}");
+    let websocket = |own: &str| format!("websocket {{ host: 127.0.0.1, port: -1, no_tls: true, {own} }}");
+
+    let no_users = format!("{tls}\n{}", leaves(""));
+    expect_access(dir, &no_users, &[("warning", "leafnodes (127.0.0.1:0) admits no client")]).await?;
+    let guest = format!("{users}\nno_auth_user: a\n{}", websocket(""));
+    expect_access(dir, &guest, &[("ok", "websocket (127.0.0.1:0) refuses anonymous clients")]).await?;
+
+    for unaffected in [
+        leaves(""),
+        format!("{tls}\n{}", leaves(tls)),
+        format!("{tls}\n{}", leaves("authorization { user: b, password: own }")),
+        format!("{users}\n{}", websocket("")),
+        format!("{users}\n{}", websocket("no_auth_user: a")),
+    ] {
+        expect_access(dir, &unaffected, &[]).await?;
+    }
+    Ok(())
+}

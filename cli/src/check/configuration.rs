@@ -2,7 +2,7 @@
 
 use levee_config::Config;
 
-use super::{Finding, Verdict, files};
+use super::{Finding, Verdict, access, files};
 
 const CHECK: &str = "configuration";
 
@@ -18,11 +18,12 @@ pub(super) fn check(config: &Config) -> Vec<Finding> {
     findings
 }
 
-/// The warnings that do not depend on this machine.
+/// The findings that do not depend on this machine.
 pub(super) fn check_settings(config: &Config) -> Vec<Finding> {
     let remarks = config.warnings.iter().chain(&config.notes);
     let mut findings: Vec<Finding> = remarks.map(|remark| Verdict::Warning.of(CHECK, remark)).collect();
     findings.extend(config.open_ports().into_iter().map(|detail| Verdict::Warning.of("security", detail)));
     findings.extend(config.console_login_refusal().map(|detail| Verdict::Warning.of("security", detail)));
+    findings.extend(access::check(config));
     findings
 }

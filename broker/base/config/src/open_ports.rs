@@ -4,6 +4,7 @@
 use std::net::IpAddr;
 
 use crate::frontends::PortLogin;
+use crate::plain_passwords::LEAVES;
 use crate::tls::Tls;
 use crate::{Authorization, Config, ConfigError, Listen, Login};
 
@@ -96,7 +97,23 @@ impl Config {
         warnings
     }
 
+    /// The ports, with their places in the file, that refuse clients without credentials only because the client port
+    /// [requires certificates](Self::requires_certificates).
+    #[must_use]
+    pub fn ports_closed_by_certificates(&self) -> Vec<(String, &Listen)> {
+        let closed = self.login_ports().into_iter().filter(|port| {
+            (port.key != LEAVES || self.leafnodes.users.is_empty())
+                && !self.is_open(port.tls, port.login)
+                && self.is_open_if(false, port.tls, port.login)
+        });
+        closed.map(|port| (port.key, port.listen)).collect()
+    }
+
     fn is_open(&self, tls: Option<&Tls>, login: PortLogin<'_>) -> bool {
+        self.is_open_if(self.requires_certificates(), tls, login)
+    }
+
+    fn is_open_if(&self, requires_certificates: bool, tls: Option<&Tls>, login: PortLogin<'_>) -> bool {
         if tls.is_some_and(|tls| tls.verify) {
             return false;
         }
@@ -104,7 +121,7 @@ impl Config {
             return true;
         }
         let has_own_users = login.authorization.is_some_and(|own| *own != Authorization::Open);
-        if has_own_users || self.requires_certificates() {
+        if has_own_users || requires_certificates {
             return false;
         }
         if let Some(operator) = &self.operator {

@@ -9,13 +9,13 @@ use crate::tls::Tls;
 use crate::{Authorization, Config, ConnectionTypes, Listen, Login, is_loopback};
 
 /// A port on which clients log in.
-struct Port<'a> {
+pub(crate) struct Port<'a> {
     /// Its place in the file.
-    key: String,
-    listen: &'a Listen,
-    tls: Option<&'a Tls>,
+    pub(crate) key: String,
+    pub(crate) listen: &'a Listen,
+    pub(crate) tls: Option<&'a Tls>,
     admits: fn(ConnectionTypes) -> bool,
-    login: PortLogin<'a>,
+    pub(crate) login: PortLogin<'a>,
 }
 
 impl<'a> Port<'a> {
@@ -71,7 +71,7 @@ impl Config {
     }
 
     /// Those besides the client port and the monitoring port.
-    fn login_ports(&self) -> Vec<Port<'_>> {
+    pub(crate) fn login_ports(&self) -> Vec<Port<'_>> {
         let mut ports = Vec::new();
         if let Some(own) = &self.websocket {
             let (authorization, no_auth_user) = (Some(&own.authorization), own.no_auth_user.as_deref());
@@ -132,4 +132,4 @@ impl Config {
 const CLIENTS: &str = "listen";
 const MONITORING: &str = "http";
 const WEBSOCKET: &str = "websocket";
-const LEAVES: &str = "leafnodes";
+pub(crate) const LEAVES: &str = "leafnodes";
