@@ -165,3 +165,21 @@ async fn a_port_that_only_the_certificates_of_the_client_port_close_is_named() -
     }
     Ok(())
 }
+
+#[tokio::test]
+async fn a_cluster_that_no_user_can_operate_is_a_warning() -> Result<()> {
+    let dir = Dir::new("check")?;
+    let config = |other: &str| {
+        format!(
+            "jetstream {{ store_dir: store }}\n\
+             authorization {{ users [{{ user: a, password: p, permissions {{ publish: '>' }} }}, {other}] }}"
+        )
+    };
+
+    for other in ["", "{ user: b, password: p, allowed_connection_types: [MQTT] }"] {
+        expect_access(dir.path(), &config(other), &[("warning", "no user can operate")]).await?;
+    }
+    expect_access(dir.path(), &config("{ user: b, password: p }"), &[]).await?;
+    let system = "accounts { OPS { users [{ user: b, password: p }] } }\nsystem_account: OPS";
+    expect_access(dir.path(), &format!("{}\n{system}", config("")), &[]).await
+}
