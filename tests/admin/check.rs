@@ -183,3 +183,14 @@ async fn a_cluster_that_no_user_can_operate_is_a_warning() -> Result<()> {
     let system = "accounts { OPS { users [{ user: b, password: p }] } }\nsystem_account: OPS";
     expect_access(dir.path(), &format!("{}\n{system}", config("")), &[]).await
 }
+
+#[tokio::test]
+async fn a_deny_entry_with_the_own_domain_is_shown_with_what_it_also_denies() -> Result<()> {
+    let dir = Dir::new("check")?;
+    let config = "jetstream { store_dir: store, domain: hub }\n\
+                  authorization { users [{ user: a, password: p }, { user: b, password: p, permissions { publish {\n\
+                  deny: ['$JS.hub.API.STREAM.DELETE.>', '$JS.edge.API.>', '$JS.API.STREAM.PURGE.>'] } } }] }";
+
+    let detail = "the deny entry $JS.hub.API.STREAM.DELETE.> also denies $JS.API.STREAM.DELETE.>,";
+    expect_access(dir.path(), config, &[("ok", detail)]).await
+}

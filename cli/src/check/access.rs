@@ -1,8 +1,12 @@
 //! Whom a valid configuration keeps out, where its text does not show it. What may be intended is no warning.
 
+use std::collections::BTreeSet;
+
 use levee_config::account::Accounts;
 use levee_config::{Authorization, Config, Login};
 use levee_protocol::ids::AccountName;
+use levee_protocol::permission::PublishGrant;
+use levee_protocol::subject::Filter;
 
 use super::{Finding, Verdict};
 
@@ -11,6 +15,7 @@ const CHECK: &str = "access";
 pub(super) fn check(config: &Config) -> Vec<Finding> {
     let mut findings = closed_ports(config);
     findings.extend(missing_operator(config));
+    findings.extend(denials_in_own_domain(config));
     findings
 }
 
@@ -46,4 +51,24 @@ fn missing_operator(config: &Config) -> Option<Finding> {
         && Accounts::of(config).operator() == AccountName::global()
         && !(users.is_empty() || may_have_others || users.iter().any(is_operator));
     is_missing.then(|| Verdict::Warning.of(CHECK, DETAIL))
+}
+
+/// A finding for each deny entry that denies more than it says, however many users have it.
+fn denials_in_own_domain(config: &Config) -> Vec<Finding> {
+    let Some(domain) = config.jetstream_domain() else { return Vec::new() };
+    let grants = config.logins().filter_map(|(login, _)| login.permissions.as_ref());
+    let mut details = BTreeSet::new();
+    for entry in grants.flat_map(|grant| &grant.publish.deny) {
+        let mut alone = PublishGrant { allow: Vec::new(), deny: vec![entry.clone()] };
+        alone.deny_without_domain(domain);
+        let implied: Vec<&str> = alone.deny.iter().skip(1).map(Filter::as_str).collect();
+        if !implied.is_empty() {
+            details.insert(format!(
+                "the deny entry {} also denies {}, because {domain} is this server's domain",
+                entry.as_str(),
+                implied.join(", ")
+            ));
+        }
+    }
+    details.into_iter().map(|detail| Verdict::Ok.of(CHECK, detail)).collect()
 }
