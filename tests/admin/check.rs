@@ -194,3 +194,17 @@ async fn a_deny_entry_with_the_own_domain_is_shown_with_what_it_also_denies() ->
     let detail = "the deny entry $JS.hub.API.STREAM.DELETE.> also denies $JS.API.STREAM.DELETE.>,";
     expect_access(dir.path(), config, &[("ok", detail)]).await
 }
+
+#[tokio::test]
+async fn a_console_that_shows_no_messages_to_guests_is_named_with_its_setting() -> Result<()> {
+    let dir = Dir::new("check")?;
+    let (http, users) = ("http_port: -1", "authorization { users [{ user: a, password: p }] }");
+
+    for config in [http.to_owned(), format!("{http}\n{users}\nno_auth_user: a")] {
+        expect_access(dir.path(), &config, &[("ok", "the console shows no messages")]).await?;
+    }
+    for other in [users, "levee { console: read_only }", "levee { console: off }"] {
+        expect_access(dir.path(), &format!("{http}\n{other}"), &[]).await?;
+    }
+    Ok(())
+}

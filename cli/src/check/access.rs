@@ -16,6 +16,11 @@ pub(super) fn check(config: &Config) -> Vec<Finding> {
     let mut findings = closed_ports(config);
     findings.extend(missing_operator(config));
     findings.extend(denials_in_own_domain(config));
+    if config.withholds_local_console() {
+        let detail = "the console shows no messages without a login. To show them to browsers on this machine, write: \
+                      levee { console: read_only }";
+        findings.push(Verdict::Ok.of(CHECK, detail));
+    }
     findings
 }
 

@@ -109,6 +109,17 @@ impl Config {
         closed.map(|port| (port.key, port.listen)).collect()
     }
 
+    /// Whether a browser on this machine would get the rights of a client without credentials, if only the file named
+    /// `levee.console`.
+    #[must_use]
+    pub fn withholds_local_console(&self) -> bool {
+        (self.http.is_some() || self.https.is_some())
+            && !self.levee.names_console
+            && self.operator.is_none()
+            && self.auth_callout.is_none()
+            && self.is_open(None, PortLogin::default())
+    }
+
     fn is_open(&self, tls: Option<&Tls>, login: PortLogin<'_>) -> bool {
         self.is_open_if(self.requires_certificates(), tls, login)
     }
