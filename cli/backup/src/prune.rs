@@ -8,6 +8,7 @@ use std::iter::once;
 use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _};
+use levee_protocol::api::stream_config::is_zero;
 use serde::Serialize;
 
 use crate::damage::Findings;
@@ -58,10 +59,6 @@ pub struct Pruned {
     /// The parts that kept backups need, and that are archived, missing or of another size.
     #[serde(skip_serializing_if = "is_zero")]
     pub unreadable_parts: usize,
-}
-
-const fn is_zero(count: &usize) -> bool {
-    *count == 0
 }
 
 /// What the rules make of the backups.

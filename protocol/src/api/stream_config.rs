@@ -309,6 +309,7 @@ pub(crate) fn is_false(value: &bool) -> bool {
     !value
 }
 
-pub(crate) fn is_zero<T: Default + PartialEq>(value: &T) -> bool {
+/// Whether a value is its default, for serde's `skip_serializing_if`.
+pub fn is_zero<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
