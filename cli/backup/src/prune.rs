@@ -75,9 +75,9 @@ struct Freed {
     others: HashSet<Part>,
 }
 
-/// Prunes the repository. The rules always keep the latest backup, the latest that left nothing out, the latest such backup
-/// without known damage or else with archived parts, and the last one of a lost cluster that has not been restored. They also keep
-/// those whose manifests the store withholds, because any of them may be one of these.
+/// Prunes the repository. The rules always keep the latest backup, the latest that left nothing out, and the latest such backup
+/// without known damage or else with archived parts. They keep the same of each lost cluster that has not been restored. They also
+/// keep those whose manifests the store withholds, because any of them may be one of these.
 pub async fn run(repository: &Repository, options: &Options) -> Result<Pruned, Error> {
     // Nothing proves that the objects at a URL without backups are ours.
     repository.choose(None).await?;
