@@ -261,6 +261,26 @@ async fn no_restore_chooses_a_backup_while_that_of_a_lost_cluster_is_unreadable(
 }
 
 #[tokio::test]
+async fn a_restore_to_a_time_after_the_loss_of_a_cluster_asks_for_a_backup() -> Result<()> {
+    let (_lost, client, mut backups) = bucket().await?;
+    fill(&client, "S.a", 1).await?;
+    let (old, _) = back_up(&backups).await?;
+    let (cluster, client, _) = single().await?;
+    backups.connect(&cluster, "sys");
+    create(&client, "S", json!({})).await?;
+    back_up(&backups).await?;
+    let until = format!("restore --overwrite --dry-run --until {}", now(&client, "S").await?);
+    let (latest, _) = back_up(&backups).await?;
+
+    let choice = format!("--backup {latest}");
+    for text in ["is of a new cluster", old.as_str(), choice.as_str()] {
+        backups.fails(&until, 1, text).await?;
+    }
+
+    backups.ok(&format!("{until} {choice}")).await.map(drop)
+}
+
+#[tokio::test]
 async fn an_unreadable_manifest_stops_only_the_restores_that_it_could_change() -> Result<()> {
     let (_cluster, client, backups) = bucket().await?;
     create(&client, "GONE", json!({})).await?;

@@ -226,13 +226,10 @@ impl Run<'_> {
         Ok(Account { name: name.to_owned(), api, plan, discarded, resources })
     }
 
-    /// Like [`Self::accounts`], but fails if the latest backup was taken by default, and may be that of a lost cluster's successor.
+    /// Like [`Self::accounts`], but fails if no backup was named, and the one that gives the state may be that of a lost cluster's successor.
     async fn checked_accounts(&self) -> Result<Vec<&str>, Error> {
         let names = self.accounts();
-        if self.options.backup.is_some()
-            || self.options.until.is_some()
-            || matches!(names, Err(Error::Invalid(_)))
-        {
+        if self.options.backup.is_some() || matches!(names, Err(Error::Invalid(_))) {
             return names;
         }
         // A loss may be the reason why the backup lacks an account or a stream that the options name.
@@ -240,16 +237,24 @@ impl Run<'_> {
             Ok(names) => self.selects_in(names, account, stream),
             Err(_) => self.selects(stream),
         };
-        let latest = self.point.first();
-        let search = loss::before(self.repository, latest, is_selected).await?;
+        let search = loss::before(self.repository, self.point.first(), is_selected).await?;
         if let Some(error) = search.unread {
+            let latest = self.repository.choose(None).await?;
             return Err(error.advising(&format!(
-                "it may be the last backup of a lost cluster, so to go on without it, name a backup with --backup; the latest is {}",
-                latest.id()
+                "it may be the last backup of a lost cluster, so to go on without it, name a backup with --backup; the latest is {latest}"
             )));
         }
         if let Some(loss) = search.loss {
-            return Err(Error::Refused(format!("{}; choose one of them with --backup", loss.description)));
+            let advice = if self.options.until.is_some() {
+                let latest = self.repository.choose(None).await?;
+                format!(
+                    "for those streams, name that backup with --backup and leave out --until, or for the new cluster at that time, \
+                     add --backup {latest}"
+                )
+            } else {
+                "choose one of them with --backup".to_owned()
+            };
+            return Err(Error::Refused(format!("{}; {advice}", loss.description)));
         }
         names
     }
