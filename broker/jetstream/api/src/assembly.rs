@@ -31,7 +31,7 @@ use crate::api::audit::merges::Merges;
 use crate::api::spanning;
 use crate::api_stats::ApiStats;
 use crate::lanes::Lanes;
-use crate::options::OptionLocks;
+use crate::request_locks::RequestLocks;
 use crate::subsystem::bus_intake::BusIntake;
 use crate::subsystem::endpoints::FrontendEndpoints;
 
@@ -73,8 +73,8 @@ impl JetStream {
                 rebuilds,
                 local_api,
                 lanes: Lanes::default(),
-                option_locks: OptionLocks::default(),
-                return_locks: OptionLocks::default(),
+                option_locks: RequestLocks::default(),
+                return_locks: RequestLocks::default(),
                 finalizer: crate::upgrade::automatic::Finalizer::default(),
                 api_stats: ApiStats::default(),
                 frontend_endpoints: FrontendEndpoints::default(),

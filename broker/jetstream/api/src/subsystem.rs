@@ -23,7 +23,7 @@ use self::endpoints::FrontendEndpoints;
 use crate::api::audit::merges::Merges;
 use crate::api_stats::ApiStats;
 use crate::lanes::Lanes;
-use crate::options::OptionLocks;
+use crate::request_locks::RequestLocks;
 
 /// The JetStream subsystem of a node: its streams, and the services around them.
 pub struct JetStream {
@@ -61,8 +61,10 @@ pub struct JetStream {
     pub bus_intake: BusIntake,
     /// Forwarded requests that may block on their stream.
     pub(crate) lanes: Lanes,
-    /// The order of the requests that write one configuration.
-    pub(crate) option_locks: OptionLocks,
+    /// The order of the requests that write one configuration. A request is proposed with the options that it has kept, so it would
+    /// undo a change of them that commits first. Requests that change no option share the lock, because all instances of an
+    /// application may start at once.
+    pub(crate) option_locks: RequestLocks,
     /// The order of a consumer's returns and rewinds.
-    pub(crate) return_locks: OptionLocks,
+    pub(crate) return_locks: RequestLocks,
 }

@@ -15,7 +15,7 @@ use levee_replica::stream::LeaderHandle;
 
 use crate::api::context::{ApiResult, Context, non_idempotent_failure, non_retryable};
 use crate::api::{consumer_info, sourcing};
-use crate::options::LockKey;
+use crate::request_locks::LockKey;
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let position = codec::decode_reset_position(cx.body)?;

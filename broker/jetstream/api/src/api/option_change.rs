@@ -16,7 +16,7 @@ use levee_protocol::topic::PartitionName;
 use levee_replica::stream::LeaderHandle;
 
 use crate::api::context::Context;
-use crate::options::OptionsGuard;
+use crate::request_locks::RequestGuard;
 
 /// After this long the dispatcher decides whether the client still waits.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
@@ -108,7 +108,7 @@ impl<'a> OptionChange<'a> {
 
     /// Keeps other requests from changing the options. Hold the guard until the proposal is applied. If they have changed
     /// already, the error makes the dispatcher repeat the request.
-    pub(super) async fn lock<'c>(&self, cx: &Context<'c>) -> Result<OptionsGuard<'c>, ApiError> {
+    pub(super) async fn lock<'c>(&self, cx: &Context<'c>) -> Result<RequestGuard<'c>, ApiError> {
         // A request may name the stream or any of its partitions.
         let stream = PartitionName::stream_of(cx.request.stream);
         let key = (cx.account.clone(), stream.to_owned(), self.consumer.map(|(_, name)| name.clone()));

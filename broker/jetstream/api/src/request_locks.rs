@@ -1,7 +1,4 @@
-//! Orders the requests that write the configuration of one stream or consumer.
-//!
-//! A request is proposed with the options that it has kept, so it would undo a change of them that commits first. Requests that
-//! change no option share the lock, because all instances of an application may start at once.
+//! Shared and exclusive locks that order the requests for one stream or consumer.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -14,32 +11,32 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 const SHARES: u32 = 1 << 24;
 
 /// An account, a stream, and perhaps one of its consumers.
-pub(crate) type Key = (AccountName, String, Option<ConsumerName>);
+pub(crate) type LockKey = (AccountName, String, Option<ConsumerName>);
 
 /// The locks that requests hold or wait for.
 #[derive(Default)]
-pub(crate) struct OptionLocks(Mutex<BTreeMap<Key, Weak<Semaphore>>>);
+pub(crate) struct RequestLocks(Mutex<BTreeMap<LockKey, Weak<Semaphore>>>);
 
-impl OptionLocks {
-    /// For a request that changes no option.
-    pub(crate) async fn shared(&self, key: Key) -> OptionsGuard<'_> {
+impl RequestLocks {
+    /// For a request that may overlap with others of its kind.
+    pub(crate) async fn shared(&self, key: LockKey) -> RequestGuard<'_> {
         self.acquire(key, 1).await
     }
 
-    pub(crate) async fn exclusive(&self, key: Key) -> OptionsGuard<'_> {
+    pub(crate) async fn exclusive(&self, key: LockKey) -> RequestGuard<'_> {
         self.acquire(key, SHARES).await
     }
 
-    async fn acquire(&self, key: Key, shares: u32) -> OptionsGuard<'_> {
+    async fn acquire(&self, key: LockKey, shares: u32) -> RequestGuard<'_> {
         // Built first, so that a canceled wait also removes the entry.
-        let mut guard = OptionsGuard { locks: self, key, permit: None };
+        let mut guard = RequestGuard { locks: self, key, permit: None };
         let lock = self.lock_of(&guard.key);
         // The semaphore is never closed.
         guard.permit = lock.acquire_many_owned(shares).await.ok();
         guard
     }
 
-    fn lock_of(&self, key: &Key) -> Arc<Semaphore> {
+    fn lock_of(&self, key: &LockKey) -> Arc<Semaphore> {
         let mut locks = self.0.lock();
         locks.get(key).and_then(Weak::upgrade).unwrap_or_else(|| {
             let lock = Arc::new(Semaphore::new(SHARES as usize));
@@ -50,13 +47,13 @@ impl OptionLocks {
 }
 
 /// Releases its lock when it is dropped.
-pub(crate) struct OptionsGuard<'a> {
-    locks: &'a OptionLocks,
-    key: Key,
+pub(crate) struct RequestGuard<'a> {
+    locks: &'a RequestLocks,
+    key: LockKey,
     permit: Option<OwnedSemaphorePermit>,
 }
 
-impl Drop for OptionsGuard<'_> {
+impl Drop for RequestGuard<'_> {
     fn drop(&mut self) {
         drop(self.permit.take());
         let mut locks = self.locks.0.lock();
@@ -74,7 +71,7 @@ mod tests {
 
     #[test]
     fn a_change_waits_only_for_the_requests_of_its_stream_and_no_entry_stays() {
-        let locks = OptionLocks::default();
+        let locks = RequestLocks::default();
         let key = |stream: &str| (AccountName::global(), stream.to_owned(), None);
 
         let shared = ["S", "S"].map(|stream| locks.shared(key(stream)).now_or_never().unwrap());
