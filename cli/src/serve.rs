@@ -36,6 +36,12 @@ pub(crate) enum Name {
 /// Set by `levee dev` on its nodes, so that they exit when it does, for any reason.
 pub(crate) const END_WITH_PARENT: &str = "LEVEE_END_WITH_PARENT";
 
+/// What a server says about a build that is not fully optimized. Only those profiles give this crate debug assertions.
+pub(crate) const BUILD_CAVEAT: Option<&str> = match cfg!(debug_assertions) {
+    true => Some("This build is not fully optimized. To measure Levee, run deploy/quickstart --optimized."),
+    false => None,
+};
+
 /// Runs a node until it is signaled to stop. `program` is the name it was started under.
 pub(crate) fn run(name: Name, program: &str, arguments: impl Iterator<Item = String>) -> ExitCode {
     let flags = match Flags::parse(arguments) {
@@ -126,6 +132,9 @@ fn check(program: &str, config: &Config) -> anyhow::Result<()> {
 fn announce(name: Name, config: &Config) {
     tracing::info!("Starting {}", if name == Name::NatsServer { "nats-server" } else { "levee" });
     tracing::info!("  Version:  {NATS_VERSION} (levee {LEVEE_VERSION})");
+    if let Some(caveat) = BUILD_CAVEAT {
+        tracing::info!("{caveat}");
+    }
     if let Some(cluster) = config.cluster.as_ref().and_then(|cluster| cluster.name.as_ref()) {
         tracing::info!("  Cluster:  {cluster}");
     }

@@ -132,7 +132,7 @@ async fn micromamba_is_offered_only_where_it_saves_compiling_rocksdb() -> Result
         "conda_client() { true; }",
         "uname() { echo riscv64; }",
         "ROCKSDB_DIR+=' x'",
-        r#"install -D /dev/null "$CARGO_TARGET_DIR/release/build/librocksdb-sys/0/out/librocksdb.a""#,
+        r#"install -D /dev/null "$CARGO_TARGET_DIR/quick/build/librocksdb-sys/0/out/librocksdb.a""#,
     ] {
         let script = format!("unset CARGO_TARGET_DIR; {MICROMAMBA}; {case}; confirm_micromamba <<<y");
 

@@ -6,6 +6,7 @@ use super::control::NodeStatus;
 use super::layout::SITES;
 use super::ports::Ports;
 use super::{DEFAULT_DIR, log};
+use crate::serve::BUILD_CAVEAT;
 
 const ADD_STREAM: &str = "stream add ORDERS --subjects 'orders.>' --replicas 3 --defaults";
 
@@ -65,6 +66,9 @@ fn list(dir: &Path, nodes: &[NodeStatus]) {
     list_ports("Kafka:", nodes, |ports| ports.kafka);
     list_ports("MQTT:", nodes, |ports| ports.mqtt);
     println!("Logs:    {}", dir.join("*").join(log::FILE_NAME).display());
+    if let Some(caveat) = BUILD_CAVEAT {
+        println!("\n{caveat}");
+    }
 }
 
 /// A line for each cluster.
