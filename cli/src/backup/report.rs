@@ -42,7 +42,7 @@ impl Listing {
                     _ if backup.unreadable.is_some() => "UNREADABLE".to_owned(),
                     0 => "complete".to_owned(),
                     omissions => format!("incomplete: {}", count(omissions as u64, "omission")),
-                } + if backup.holds_erased { ", holds erased messages" } else { "" },
+                } + if backup.holds_erased { ", may hold erased messages" } else { "" },
             ]
         });
         let header = ["BACKUP", "TOOK", "ACCOUNTS", "STREAMS", "MESSAGES", "SIZE", "UPLOADED", "STATE"];
