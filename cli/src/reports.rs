@@ -13,6 +13,7 @@ use serde_json::Value;
 use tokio::time::{Instant, timeout_at};
 
 const DISCOVERY_SUBJECT: &str = "$SYS.REQ.SERVER.PING.VARZ";
+const FORBIDDEN: u16 = 403;
 
 /// A server that responded.
 pub(crate) struct Responder {
@@ -51,7 +52,10 @@ async fn collect(
                  NATS_USER is set, it overrides the user of a context that --context does not name"
             );
         }
-        let Response { server, data, .. } = response(&message.payload)?;
+        let Response { server, data, error } = response(&message.payload)?;
+        if let Some(denial) = error.filter(|error| error.code == FORBIDDEN) {
+            bail!("{}", denial.description);
+        }
         // Leaf nodes may share the system account.
         if server.id == own.server_id
             || (!server.cluster.is_empty() && own.cluster.as_ref() == Some(&server.cluster))

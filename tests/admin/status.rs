@@ -82,6 +82,17 @@ async fn internal_streams_are_listed_last() -> Result<()> {
 }
 
 #[tokio::test]
+async fn a_user_with_permissions_is_refused_and_not_shown_an_unhealthy_server() -> Result<()> {
+    let extra =
+        "authorization { users [{user: a, password: a, permissions { publish: '>' }}] }\nno_auth_user: a";
+    let cluster = Cluster::with(Setup { extra: extra.to_owned(), ..Setup::default() }).await?;
+
+    let status = levee(cluster.dir(), &["status", "-s", &cluster.node(0).url()]).await?;
+
+    status.refused("or a user without permissions").map(drop)
+}
+
+#[tokio::test]
 async fn with_accounts_the_system_account_is_needed_and_may_use_an_nkey() -> Result<()> {
     let key = nkeys::KeyPair::new_user();
     let extra = format!(
