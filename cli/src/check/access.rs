@@ -42,8 +42,7 @@ fn closed_ports(config: &Config) -> Vec<Finding> {
 
 /// Without accounts, the users without permissions operate the cluster.
 fn missing_operator(config: &Config) -> Option<Finding> {
-    const DETAIL: &str =
-        "no user can operate or back up the cluster: add a user without `permissions`, or a system account";
+    const DETAIL: &str = "no user can operate the cluster or back up all of it: add a user without `permissions`, or a system account";
     let Authorization::Users(users) = &config.authorization else { return None };
     let websocket = config.websocket.as_ref();
     let is_operator = |user: &Login| {
