@@ -9,12 +9,14 @@ use crate::manual::{self, Step};
 
 /// A page, the start of its commands that do not run, and the reason. An empty start stands for all.
 const UNRUN: &[(&str, &str, &str)] = &[
+    ("build/apply.md", "", "it needs the file that the page shows, and an edit of it"),
     ("build/durability.md", "levee option set METRICS", "it names a stream that the page does not create"),
     ("build/events.md", "", "its last command reads until Ctrl-C"),
     ("build/kafka.md", "", "it needs Kafka's clients"),
     ("build/mqtt.md", "", "it needs MQTT clients"),
     ("build/triggers.md", "", "it needs the bus and the sink that the page sets up without `$ `"),
     ("operate/accounts.md", "", "it needs a server with the configuration that the page shows"),
+    ("operate/erase.md", "levee backup prune", "it needs the backups that another page sets up"),
     ("operate/kubernetes.md", "", "it needs Kubernetes and the Helm chart"),
     ("operate/recovery.md", "", "it needs a corrupt store or a lost quorum"),
     ("operate/sites.md", "", "it needs two sites"),
