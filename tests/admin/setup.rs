@@ -118,8 +118,8 @@ const MICROMAMBA: &str = ". deploy/lib/environment; . deploy/lib/micromamba
 
 #[tokio::test]
 async fn a_private_micromamba_needs_a_yes_and_its_checksum() -> Result<()> {
-    check(&format!("{MICROMAMBA}; confirm_micromamba <<<n"), "ten minutes", 1).await?;
-    check(&format!("{MICROMAMBA}; confirm_micromamba <<<y"), "ten minutes", 0).await?;
+    check(&format!("{MICROMAMBA}; confirm_micromamba <<<n"), "half an hour", 1).await?;
+    check(&format!("{MICROMAMBA}; confirm_micromamba <<<y"), "half an hour", 0).await?;
     let install = r#"install_micromamba || test ! -e "$MICROMAMBA_DIR""#;
     check(&format!("{MICROMAMBA}; {install}"), "does not have the checksum", 0).await
 }
