@@ -165,9 +165,9 @@ impl Election {
         self.leader_lost_term == raft_term
     }
 
-    /// Whether a replica that has applied all entries before `applied_next` has caught up with its leader.
-    pub(crate) fn is_current(&self, applied_next: u64) -> bool {
-        self.current_from > 0 && applied_next >= self.current_from
+    /// Whether a replica that has all entries before `next` has caught up with its leader.
+    pub(crate) fn is_current(&self, next: u64) -> bool {
+        self.current_from > 0 && next >= self.current_from
     }
 
     /// Why a group that this node does not lead has no leader; `None` if it has one. `is_leader_down` says

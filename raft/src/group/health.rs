@@ -50,7 +50,12 @@ impl Group {
         // The log includes the entries that wait for the disk.
         let excess = core.health.disk_delay(core.node).checked_sub(BEHIND_MAX);
         let is_synced = excess.is_none_or(|excess| excess <= core.quorum_disk_delay());
-        is_leading || (is_synced && core.follower_lag.lock().keeps_up(log_end, core.peers.millis()))
+        // The disk's delay shows a backlog only after seconds, and a replica that returns begins with one.
+        let has_stored_missed = core.election().is_current(core.log.unreported_from());
+        is_leading
+            || (is_synced
+                && has_stored_missed
+                && core.follower_lag.lock().keeps_up(log_end, core.peers.millis()))
     }
 }
 

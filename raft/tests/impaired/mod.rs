@@ -128,6 +128,26 @@ async fn a_follower_that_hangs_or_is_cut_off_from_all_moves_no_leader() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_follower_that_returns_keeps_up_only_once_its_disk_has_what_it_missed() {
+    let (cluster, [leader, follower, _]) = led().await;
+    let (returning, group) = (&cluster.nodes[&follower], cluster.nodes[&follower].group(GROUP));
+    cluster.network.isolate(returning.id);
+    sleep(30 * SECOND).await;
+    put(&cluster.nodes[&leader].group(GROUP), "missed").await.unwrap();
+    let end = cluster.nodes[&leader].group(GROUP).status().last_index;
+
+    returning.disk.pause();
+    cluster.network.heal();
+    until("it has applied that", || (group.status().applied >= end && group.is_current()).then_some(()))
+        .await;
+    assert!(!group.keeps_up());
+
+    returning.disk.resume();
+    returning.storage.step();
+    until("it keeps up", || group.keeps_up().then_some(())).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_transfer_to_a_node_that_cannot_sync_leaves_the_leader_serving_and_is_not_repeated() {
     let (cluster, [leader, stalled, other]) = led().await;
     let (group, before) = (cluster.nodes[&leader].group(GROUP), leadership(&cluster, leader));

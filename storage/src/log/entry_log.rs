@@ -254,6 +254,13 @@ impl EntryLog {
         self.group.log.read().last
     }
 
+    /// The index of the first entry whose append is not reported yet, or the index after the log if there is none.
+    #[must_use]
+    pub fn unreported_from(&self) -> u64 {
+        let log = self.group.log.read();
+        log.written.map_or(0, |index| index + 1).max(log.tail_first())
+    }
+
     /// The newest entry that was purged.
     #[must_use]
     pub fn purged(&self) -> Option<LogId> {
