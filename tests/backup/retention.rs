@@ -265,19 +265,25 @@ async fn a_restore_to_a_time_after_the_loss_of_a_cluster_asks_for_a_backup() -> 
     let (_lost, client, mut backups) = bucket().await?;
     fill(&client, "S.a", 1).await?;
     let (old, _) = back_up(&backups).await?;
+    let restore = |time| format!("restore --overwrite --dry-run --until {time}");
+    let before_loss = restore(now(&client, "S").await?);
     let (cluster, client, _) = single().await?;
     backups.connect(&cluster, "sys");
     create(&client, "S", json!({})).await?;
+    let before_its_first_backup = restore(now(&client, "S").await?);
     back_up(&backups).await?;
-    let until = format!("restore --overwrite --dry-run --until {}", now(&client, "S").await?);
+    let after_its_first_backup = restore(now(&client, "S").await?);
     let (latest, _) = back_up(&backups).await?;
 
     let choice = format!("--backup {latest}");
-    for text in ["is of a new cluster", old.as_str(), choice.as_str()] {
-        backups.fails(&until, 1, text).await?;
+    for until in [before_its_first_backup, after_its_first_backup] {
+        for text in ["is of a new cluster", old.as_str(), choice.as_str()] {
+            backups.fails(&until, 1, text).await?;
+        }
+        backups.ok(&format!("{until} {choice}")).await?;
     }
 
-    backups.ok(&format!("{until} {choice}")).await.map(drop)
+    backups.ok(&before_loss).await.map(drop)
 }
 
 #[tokio::test]

@@ -24,6 +24,24 @@ pub(crate) struct Search {
     pub(crate) unread: Option<Error>,
 }
 
+/// Of the backups around a time, oldest first: the first one of the cluster that ran at that time. A new cluster has run since it
+/// created a stream, which may be long before its first backup.
+pub(crate) async fn of_cluster_at<'a>(
+    repository: &Repository,
+    backups: &'a [Manifest],
+    time: i64,
+) -> Result<&'a Manifest, Error> {
+    let first = &backups[0];
+    for later in backups.iter().filter(|later| later.cluster != first.cluster) {
+        for (_, stream) in selected(later, |_, _| true) {
+            if born(repository, stream).await?.is_some_and(|born| (first.started..=time).contains(&born)) {
+                return Ok(later);
+            }
+        }
+    }
+    Ok(first)
+}
+
 /// Looks for a loss that lies before `latest`. `selects` takes an account and a stream.
 pub(crate) async fn before(
     repository: &Repository,
@@ -84,7 +102,7 @@ pub(crate) async fn between(
     }
     let (id, last_good) = (later.id(), earlier.id());
     let description = format!(
-        "backup {id} is of a new cluster, and has {has} messages; it lacks the streams that have {lost} in backup {last_good}"
+        "backup {id} is of a new cluster, and lacks streams that have {lost} messages in backup {last_good}, while it has {has}"
     );
     Ok((lost / 2 > has).then_some(Loss { last_good, description }))
 }
