@@ -181,6 +181,16 @@ async fn quickstart_takes_every_flag_of_levee_dev() -> Result<()> {
 }
 
 #[tokio::test]
+async fn quickstart_addresses_a_running_cluster_with_the_latest_build() -> Result<()> {
+    let built = r#"install -D /dev/stdin "$LEVEE_BUILD_DIR/bin/levee" <<<$'#!/bin/sh\necho latest "$@"'"#;
+
+    for words in ["status", "--port 5222 kill 2", "start 2"] {
+        check(&format!("{built}; {QUICKSTART} {words}"), &format!("latest dev {words}\n"), 0).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn changed_paths_select_their_crates_and_suites() -> Result<()> {
     for (paths, selected, status) in [
         ("", "crates: none; suites: none\n", 0),
