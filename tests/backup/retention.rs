@@ -264,6 +264,7 @@ async fn no_restore_chooses_a_backup_while_that_of_a_lost_cluster_is_unreadable(
 async fn a_restore_to_a_time_after_the_loss_of_a_cluster_asks_for_a_backup() -> Result<()> {
     let (_lost, client, mut backups) = bucket().await?;
     fill(&client, "S.a", 1).await?;
+    create(&client, "GONE", json!({})).await?;
     let (old, _) = back_up(&backups).await?;
     let restore = |time| format!("restore --overwrite --dry-run --until {time}");
     let before_loss = restore(now(&client, "S").await?);
@@ -281,9 +282,10 @@ async fn a_restore_to_a_time_after_the_loss_of_a_cluster_asks_for_a_backup() -> 
             backups.fails(&until, 1, text).await?;
         }
         backups.ok(&format!("{until} {choice}")).await?;
+        backups.fails(&format!("{until} {choice} --stream GONE"), 1, "has no stream GONE").await?;
     }
 
-    backups.ok(&before_loss).await.map(drop)
+    backups.ok(&format!("{before_loss} --stream GONE")).await.map(drop)
 }
 
 #[tokio::test]

@@ -24,22 +24,22 @@ pub(crate) struct Search {
     pub(crate) unread: Option<Error>,
 }
 
-/// Of the backups around a time, oldest first: the first one of the cluster that ran at that time. A new cluster has run since it
+/// Of the backups around a time, oldest first: how many are of a cluster that was replaced by then. A new cluster has run since it
 /// created a stream, which may be long before its first backup.
-pub(crate) async fn of_cluster_at<'a>(
+pub(crate) async fn replaced_by(
     repository: &Repository,
-    backups: &'a [Manifest],
+    backups: &[Manifest],
     time: i64,
-) -> Result<&'a Manifest, Error> {
-    let first = &backups[0];
-    for later in backups.iter().filter(|later| later.cluster != first.cluster) {
+) -> Result<usize, Error> {
+    let Some(first) = backups.first() else { return Ok(0) };
+    for (at, later) in backups.iter().enumerate().filter(|(_, later)| later.cluster != first.cluster) {
         for (_, stream) in selected(later, |_, _| true) {
             if born(repository, stream).await?.is_some_and(|born| (first.started..=time).contains(&born)) {
-                return Ok(later);
+                return Ok(at);
             }
         }
     }
-    Ok(first)
+    Ok(0)
 }
 
 /// Looks for a loss that lies before `latest`. `selects` takes an account and a stream.

@@ -237,8 +237,7 @@ impl Run<'_> {
             Ok(names) => self.selects_in(names, account, stream),
             Err(_) => self.selects(stream),
         };
-        let current = loss::of_cluster_at(self.repository, &self.point.manifests, self.point.time()).await?;
-        let search = loss::before(self.repository, current, is_selected).await?;
+        let search = loss::before(self.repository, self.point.first(), is_selected).await?;
         if let Some(error) = search.unread {
             let latest = self.repository.choose(None).await?;
             return Err(error.advising(&format!(

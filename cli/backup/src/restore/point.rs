@@ -18,7 +18,7 @@ use super::{Options, histories};
 use crate::damage::Findings;
 use crate::error::usable;
 use crate::format::{self, Manifest, StreamEntry, StreamIndex};
-use crate::{Error, Repository};
+use crate::{Error, Repository, loss};
 
 /// The ways to go on without a manifest: the chosen one, one that has the state at the time, and one that stands in for that.
 const WITHOUT_CHOSEN: &str = "to go on without it, name another backup with --backup";
@@ -96,6 +96,9 @@ impl Point {
                 Timestamp(last.finished)
             )));
         }
+        // Their streams and those of the new cluster never existed together.
+        let replaced = loss::replaced_by(repository, &manifests, until).await?;
+        ids.extend(manifests.drain(..replaced).map(|manifest| manifest.id()));
         let unread = |ids: Vec<String>| ids.into_iter().map(|id| (id, OnceCell::new())).collect();
         let findings = Findings::read(repository).await?;
         Ok(Self {
