@@ -329,6 +329,27 @@ async fn a_prune_keeps_an_archived_backup_while_no_other_is_intact() -> Result<(
 }
 
 #[tokio::test]
+async fn a_prune_keeps_the_backup_of_a_lost_cluster_that_the_new_one_has_outgrown() -> Result<()> {
+    let (_lost, client, mut backups) = bucket().await?;
+    client.request("S.a", "old".into()).await?;
+    let (old, _) = back_up(&backups).await?;
+    let (cluster, client, _) = single().await?;
+    backups.connect(&cluster, "sys");
+    create(&client, "S", json!({})).await?;
+    fill(&client, "S.a", 1).await?;
+    let (new, _) = back_up(&backups).await?;
+
+    backups.ok("prune --keep-last 1").await?;
+    assert_eq!(ids(&backups).await?, [old.clone(), new]);
+
+    backups.ok(&format!("restore --overwrite --yes --backup {old}")).await?;
+    let (restored, _) = back_up(&backups).await?;
+    backups.ok("prune --keep-last 1").await?;
+    assert_eq!(ids(&backups).await?, [restored]);
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_prune_keeps_an_intact_backup_of_each_lost_cluster() -> Result<()> {
     let (_lost, client, mut backups) = bucket().await?;
     add_segment(&client, &backups, "S.a").await?;

@@ -15,6 +15,24 @@ pub(crate) struct Loss {
     pub(crate) description: String,
 }
 
+/// How much a new cluster must lack for a loss.
+#[derive(Clone, Copy)]
+pub(crate) enum Extent {
+    /// Any message. That suits a prune, which would delete the last copy.
+    Any,
+    /// More than twice as many messages as it has, so that the operator probably wants the old cluster.
+    Most,
+}
+
+impl Extent {
+    fn is_reached(self, lost: u64, has: u64) -> bool {
+        match self {
+            Self::Any => lost > 0,
+            Self::Most => lost / 2 > has,
+        }
+    }
+}
+
 /// What the backups before the latest show.
 #[derive(Default)]
 pub(crate) struct Search {
@@ -46,6 +64,7 @@ pub(crate) async fn replaced_by(
 pub(crate) async fn before(
     repository: &Repository,
     latest: &Manifest,
+    extent: Extent,
     selects: impl Fn(&str, &str) -> bool + Copy,
 ) -> Result<Search, Error> {
     let (mut ids, mut search) = (repository.ids().await?, Search::default());
@@ -67,8 +86,8 @@ pub(crate) async fn before(
         // What lies between two backups of one cluster is of that cluster too.
         let unread = skipped.take().filter(|_| earlier.cluster != next.cluster);
         search.unread = search.unread.or(unread);
-        if between(repository, &earlier, &next, selects).await?.is_some()
-            && let Some(loss) = between(repository, &earlier, latest, selects).await?
+        if between(repository, &earlier, &next, extent, selects).await?.is_some()
+            && let Some(loss) = between(repository, &earlier, latest, extent, selects).await?
         {
             return Ok(Search { loss: Some(loss), ..search });
         }
@@ -77,19 +96,20 @@ pub(crate) async fn before(
     Ok(Search { loss: None, unread: search.unread.or(skipped) })
 }
 
-/// The loss, if `later` is of another cluster and has less than half as many messages as the streams that it lacks.
+/// The loss, if `later` is of another cluster and lacks streams to that extent.
 /// A stream that was restored or has changed sites is the same stream, whatever its size.
 pub(crate) async fn between(
     repository: &Repository,
     earlier: &Manifest,
     later: &Manifest,
+    extent: Extent,
     selects: impl Fn(&str, &str) -> bool + Copy,
 ) -> Result<Option<Loss>, Error> {
     let count = |manifest: &Manifest| {
         selected(manifest, selects).iter().map(|(_, stream)| stream.messages).sum::<u64>()
     };
     let (mut lost, has) = (count(earlier), count(later));
-    if earlier.cluster == later.cluster || lost / 2 <= has {
+    if earlier.cluster == later.cluster || !extent.is_reached(lost, has) {
         return Ok(None);
     }
     for (account, old) in selected(earlier, selects) {
@@ -104,7 +124,7 @@ pub(crate) async fn between(
     let description = format!(
         "backup {id} is of a new cluster, and lacks streams that have {lost} messages in backup {last_good}, while it has {has}"
     );
-    Ok((lost / 2 > has).then_some(Loss { last_good, description }))
+    Ok(extent.is_reached(lost, has).then_some(Loss { last_good, description }))
 }
 
 fn selected(manifest: &Manifest, selects: impl Fn(&str, &str) -> bool) -> Vec<(&str, &StreamEntry)> {

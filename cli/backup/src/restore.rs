@@ -237,7 +237,8 @@ impl Run<'_> {
             Ok(names) => self.selects_in(names, account, stream),
             Err(_) => self.selects(stream),
         };
-        let search = loss::before(self.repository, self.point.first(), is_selected).await?;
+        let search =
+            loss::before(self.repository, self.point.first(), loss::Extent::Most, is_selected).await?;
         if let Some(error) = search.unread {
             let latest = self.repository.choose(None).await?;
             return Err(error.advising(&format!(
