@@ -22,7 +22,7 @@ impl FeatureLevel {
     /// The previous release's level, and the oldest at which a server serves. Older ones are only replayed.
     pub const FLOOR: Self = Self(7);
     /// The level at which this build starts a new cluster.
-    pub const LATEST: Self = Self::V8;
+    pub const LATEST: Self = Self(9);
 
     /// Whether this is the first level, which stored data leaves unrecorded.
     #[must_use]

@@ -14,6 +14,7 @@
 //! | 7 | log commands and rows of feature level 6 |
 //! | 8 | log commands and rows of feature level 7; the markers of early appends |
 //! | 9 | log commands and rows of feature level 8 |
+//! | 10 | log commands and rows of feature level 9 |
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -32,7 +33,7 @@ use crate::write::job::Work;
 /// it, so a node can be rolled back until then.
 pub(crate) const FORMAT_INITIAL: u32 = 2;
 /// The newest format version that this release opens.
-pub const FORMAT_NEWEST: u32 = 9;
+pub const FORMAT_NEWEST: u32 = 10;
 /// The first format version in which small blocks are moved to the value log.
 pub(crate) const FORMAT_SMALL_VALUES: u32 = 3;
 /// The first format version that marks lost groups.

@@ -9,7 +9,7 @@ use crate::release;
 use crate::tools::output;
 
 /// The newest feature level of this build.
-pub const LATEST_LEVEL: u64 = 8;
+pub const LATEST_LEVEL: u64 = 9;
 
 /// Runs `levee upgrade` with `arguments` against the server at `url`, and returns what it printed.
 ///
