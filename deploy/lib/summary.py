@@ -3,7 +3,9 @@
 The argument has a directory for each step, with some of these files:
 
     name       what the step is called
-    outcome    its exit status and its seconds; absent if it was killed
+    start      the second of the run at which it began
+    outcome    its exit status and the second at which it ended; absent if it was killed
+    times      what the shell's `times` printed then
     junit.xml  the report of nextest or pytest
     libtest    what Rust test programs printed
     skips      a line for each skip of a Rust test: suite, test, reason and remedy, between tabs
@@ -79,11 +81,24 @@ def read(path: Path) -> str:
     return path.read_text(errors="replace") if path.exists() else ""
 
 
+def cpu_seconds(times: str) -> float:
+    return sum(
+        int(minutes) * 60 + float(seconds) for minutes, seconds in re.findall(r"(\d+)m([\d.]+)s", times)
+    )
+
+
+def row(outcome: str, start: object, seconds: object, cpu: object, name: str) -> str:
+    return f"{outcome:7} {start:>7} {seconds:>7} {cpu:>7}  {name}"
+
+
 def main(steps: Path) -> int:
-    total = Results()
+    total, last_end, total_cpu = Results(), 0, 0
+    print(row("", "start", "seconds", "CPU", "step"))
     for step in sorted(steps.iterdir()):
         name, results = read(step / "name").strip(), Results()
-        status, seconds = read(step / "outcome").split() or ("unknown", "?")
+        start, cpu = int(read(step / "start")), round(cpu_seconds(read(step / "times")))
+        status, end = read(step / "outcome").split() or ("unknown", str(start))
+        last_end, total_cpu = max(last_end, int(end)), total_cpu + cpu
         if report := read(step / "junit.xml"):
             results.add_junit(report)
         results.add_libtest(read(step / "libtest"))
@@ -93,14 +108,15 @@ def main(steps: Path) -> int:
         outcome = (
             "FAILED" if results.failed else "skipped" if results.skipped and not results.passed else "ok"
         )
-        print(f"{outcome:7} {seconds:>5} s  {name}")
+        print(row(outcome, start, int(end) - start, cpu, name))
         if len(results.suites) > 1:
             for suite, time in sorted(results.suites.items(), key=lambda each: -each[1]):
                 if time >= 1:
-                    print(f"{time:22.0f} s in the tests of {suite}")
+                    print(row("", "", round(time), "", f"  in the tests of {suite}"))
         total.passed += results.passed
         total.failed += [f"{name}: {test}{results.causes.get(test, '')}" for test in results.failed]
         total.skipped |= results.skipped
+    print(row("", "", last_end, total_cpu, "the whole run"))
 
     by_cause = defaultdict(list)
     for test, cause in sorted(total.skipped.items()):

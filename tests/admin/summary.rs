@@ -32,9 +32,29 @@ async fn suites_that_share_a_step_are_listed_with_their_times() -> Result<()> {
 
     let printed = shell(&in_repository(""), script).await?;
 
-    let times: Vec<_> = printed.lines().skip(1).take(2).map(str::trim).collect();
-    assert_eq!(times, ["7 s in the tests of b", "2 s in the tests of a"]);
+    assert_eq!(rows(&printed)[2..4], ["7 in the tests of b", "2 in the tests of a"]);
     Ok(())
+}
+
+#[tokio::test]
+async fn each_step_has_its_start_its_duration_and_its_cpu_time() -> Result<()> {
+    let script = r#". deploy/lib/environment; . deploy/lib/jobs
+        planted() {
+            begin_step "$1"; cd "$LEVEE_STEP_DIR"; echo "$2" >start; echo "0 $3" >outcome; echo "$4" >times; cd ~-
+        }
+        planted build 5 100 $'0m0.1s 0m0.1s\n2m50.5s 0m9.1s'
+        planted lints 20 60 $'0m0.0s 0m0.0s\n0m7.0s 0m1.0s'
+        summarize"#;
+
+    let printed = shell(&in_repository(""), script).await?;
+
+    assert_eq!(rows(&printed)[1..4], ["ok 5 95 180 build", "ok 20 40 8 lints", "100 188 the whole run"]);
+    Ok(())
+}
+
+/// The lines, with one space between their cells.
+fn rows(printed: &str) -> Vec<String> {
+    printed.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect()
 }
 
 #[tokio::test]
