@@ -33,6 +33,7 @@ pub mod secured;
 pub mod sites;
 pub mod skip;
 pub mod spawn;
+pub mod system;
 pub mod tier;
 pub mod tools;
 pub mod tun;

@@ -13,13 +13,12 @@ use anyhow::{Context as _, Result, ensure};
 use levee_tests::cluster::Setup;
 use levee_tests::place::Dir;
 use levee_tests::program::Program;
+use levee_tests::system::{add_orders, login, server_id, start, with_accounts};
 use levee_tests::wait::{PATIENCE, wait_until};
 use levee_tests::{skip, tools};
 use regex::Regex;
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
-
-use crate::fixture::{add_orders, login, server_id, start, with_accounts};
 
 struct Step<'a> {
     is_background: bool,

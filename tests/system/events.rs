@@ -3,10 +3,9 @@
 use anyhow::{Result, ensure};
 use levee_tests::cluster::Cluster;
 use levee_tests::raw::Raw;
+use levee_tests::system::{gather, login, server_id, start, with_accounts};
 use levee_tests::wait::PATIENCE;
 use serde_json::{Value, json};
-
-use crate::fixture::{gather, login, server_id, start, with_accounts};
 
 /// A system user on the first node, whose subscriptions all nodes know.
 async fn watch(cluster: &Cluster, filters: &[&str]) -> Result<Raw> {

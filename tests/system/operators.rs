@@ -4,10 +4,9 @@ use anyhow::{Result, ensure};
 use levee_tests::cluster::{Cluster, Setup};
 use levee_tests::ports::Port;
 use levee_tests::raw::Raw;
+use levee_tests::system::{login, server_id};
 use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::{Value, json};
-
-use crate::fixture::{login, server_id};
 
 const USERS: &str = r#"no_auth_user: ops
 authorization { users [{ user: ops, password: secret }, { user: app, password: secret, permissions { publish { deny: [x, "k.root"] } } }] }"#;

@@ -2,10 +2,9 @@
 
 use anyhow::{Context as _, Result, ensure};
 use levee_tests::cluster::Node;
+use levee_tests::system::{add_orders, each, gather, items, login, start, with_accounts};
 use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::{Value, json};
-
-use crate::fixture::{add_orders, each, gather, items, login, start, with_accounts};
 
 /// The only value of a JSON object.
 fn only(object: &Value) -> Result<&Value> {

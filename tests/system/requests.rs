@@ -3,10 +3,9 @@
 use anyhow::{Context as _, Result, bail};
 use levee_tests::cluster::{Cluster, Setup};
 use levee_tests::raw::{Frame, Raw};
+use levee_tests::system::{each, gather, has_no_responders, items, login, server_id, start, with_accounts};
 use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::{Value, json};
-
-use crate::fixture::{each, gather, has_no_responders, items, login, server_id, start, with_accounts};
 
 #[tokio::test]
 async fn a_request_is_answered_by_the_servers_that_it_selects() -> Result<()> {

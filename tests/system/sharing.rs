@@ -5,12 +5,11 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use levee_tests::cluster::{Cluster, Setup};
 use levee_tests::ports::Port;
+use levee_tests::system::{each, gather, login, start, with_accounts};
 use levee_tests::wait::{PATIENCE, wait_until};
 use levee_tests::{skip, tools};
 use serde_json::{Value, json};
 use tokio::time::timeout;
-
-use crate::fixture::{each, gather, login, start, with_accounts};
 
 /// How long one ping waits for a server whose link may not be up yet.
 const ATTEMPT: Duration = Duration::from_secs(2);

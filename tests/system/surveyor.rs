@@ -6,11 +6,10 @@ use std::process::Stdio;
 use anyhow::{Context as _, Result, ensure};
 use levee_tests::client::http_text;
 use levee_tests::ports::Port;
+use levee_tests::system::{add_orders, start, with_accounts};
 use levee_tests::wait::{PATIENCE, wait_until};
 use levee_tests::{skip, tools};
 use tokio::process::Command;
-
-use crate::fixture::{add_orders, start, with_accounts};
 
 /// One metric of each request that it sends, with the value that every server must report.
 const OF_EACH_SERVER: &[(&str, &str)] = &[

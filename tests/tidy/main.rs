@@ -93,7 +93,8 @@ const ABOVE_THE_BROKER: &[&str] = &["levee-gateway", "levee-console", "levee-kaf
 const BEHIND_THE_BROKER: &[&str] = &["levee-broker-core", "levee-storage", "levee-raft", "levee-tier"];
 
 /// Crates that see everything and that no crate of the product sees.
-const SEE_EVERYTHING: &[&str] = &["levee-tests", "levee-embedding", "levee-simulation", "levee-benches"];
+const SEE_EVERYTHING: &[&str] =
+    &["levee-tests", "levee-decoding", "levee-embedding", "levee-simulation", "levee-benches"];
 
 /// External packages (a trailing `*` is any ending) and the crates that alone may depend on them.
 const PACKAGES: &[(&str, &[&str])] = &[
@@ -416,6 +417,14 @@ fn crates_depend_only_downward() {
 
     let findings = crates.iter().flat_map(|(name, dependencies)| wrong_directions(name, dependencies));
     demand_none(&findings.collect::<Vec<_>>());
+}
+
+#[test]
+fn an_edit_of_the_product_rebuilds_no_suite_with_servers() {
+    let ours: Vec<_> =
+        dependencies()["levee-tests"].iter().filter(|name| name.starts_with("levee-")).cloned().collect();
+
+    demand_none(&ours);
 }
 
 #[test]

@@ -1,4 +1,6 @@
 //! The types of `levee-reports` read what Levee and nats-server write.
+//!
+//! This suite is a crate of its own, because it links the product. The others are then not rebuilt after an edit of the product.
 
 use anyhow::{Context as _, Result, ensure};
 use levee_reports::accountz::{Accountz, Accstatz};
@@ -15,11 +17,10 @@ use levee_reports::system::{Heartbeat, Response};
 use levee_reports::varz::Varz;
 use levee_reports::{decode, encode};
 use levee_tests::cluster::{Cluster, Setup};
+use levee_tests::system::{add_orders, gather, login, start, with_accounts};
 use levee_tests::wait::{PATIENCE, wait_until};
 use levee_tests::{skip, tools};
 use serde_json::Value;
-
-use crate::fixture::{add_orders, gather, login, start, with_accounts};
 
 const ALL_OF_JSZ: &str = r#"{"streams":true,"consumer":true,"config":true,"raft":true}"#;
 

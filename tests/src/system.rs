@@ -1,10 +1,11 @@
 //! Clusters with a system account, and clients that send system requests.
 
 use anyhow::{Context as _, Result, ensure};
-use levee_tests::cluster::{Cluster, Node, Setup};
-use levee_tests::raw::Raw;
-use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::{Value, json};
+
+use crate::cluster::{Cluster, Node, Setup};
+use crate::raw::Raw;
+use crate::wait::{PATIENCE, wait_until};
 
 /// Every password is `secret`. Clients without credentials are `ann`.
 const ACCOUNTS: &str = r#"
@@ -18,13 +19,14 @@ no_auth_user: ann
 max_connections: 1000
 "#;
 
-pub(crate) fn with_accounts(nodes: usize) -> Setup {
+/// That many servers with the system account `OPS`, and the accounts `A` and `B`.
+pub fn with_accounts(nodes: usize) -> Setup {
     let single = (1..=nodes).map(|nth| format!("server_tags: [\"az:{nth}\"]")).collect();
     Setup { nodes, extra: ACCOUNTS.to_owned(), single, ..Setup::steady() }
 }
 
 /// Starts a cluster, and waits until each node's requests reach all nodes.
-pub(crate) async fn start(setup: Setup) -> Result<Cluster> {
+pub async fn start(setup: Setup) -> Result<Cluster> {
     let cluster = Cluster::with(setup).await?;
     for node in cluster.nodes() {
         wait_until("all nodes answer a ping", PATIENCE, async || {
@@ -36,7 +38,8 @@ pub(crate) async fn start(setup: Setup) -> Result<Cluster> {
     Ok(cluster)
 }
 
-pub(crate) async fn login(node: &Node, user: &str) -> Result<Raw> {
+/// Connects as `ops`, `ann` or `bob`.
+pub async fn login(node: &Node, user: &str) -> Result<Raw> {
     let mut client = Raw::connect(node.address()).await?;
     client
         .hello(&json!({ "user": user, "pass": "secret", "name": format!("{user}'s \"app\""), "protocol": 1 }))
@@ -44,12 +47,13 @@ pub(crate) async fn login(node: &Node, user: &str) -> Result<Raw> {
     Ok(client)
 }
 
-pub(crate) fn server_id(client: &Raw) -> Result<String> {
+/// The id of the server that the client is connected to.
+pub fn server_id(client: &Raw) -> Result<String> {
     client.info()["server_id"].as_str().map(str::to_owned).context("no server id")
 }
 
 /// Sends a request, and returns the first `count` responses by server name.
-pub(crate) async fn gather(client: &mut Raw, subject: &str, body: &str, count: usize) -> Result<Vec<Value>> {
+pub async fn gather(client: &mut Raw, subject: &str, body: &str, count: usize) -> Result<Vec<Value>> {
     let sid = rand::random::<u64>();
     let inbox = format!("_INBOX.{sid}");
     client.send(format!("SUB {inbox} {sid}\r\nUNSUB {sid} {count}\r\n").as_bytes()).await?;
@@ -64,22 +68,23 @@ pub(crate) async fn gather(client: &mut Raw, subject: &str, body: &str, count: u
     Ok(responses)
 }
 
-pub(crate) async fn has_no_responders(client: &mut Raw, subject: &str) -> Result<bool> {
+/// Whether a request gets the status 503.
+pub async fn has_no_responders(client: &mut Raw, subject: &str) -> Result<bool> {
     Ok(client.request(subject, "", "").await?.status().starts_with("503"))
 }
 
 /// The value at a JSON pointer in each item.
-pub(crate) fn each<'a>(items: impl IntoIterator<Item = &'a Value>, pointer: &str) -> Value {
+pub fn each<'a>(items: impl IntoIterator<Item = &'a Value>, pointer: &str) -> Value {
     items.into_iter().map(|item| item.pointer(pointer).cloned().unwrap_or_default()).collect()
 }
 
 /// The items of a JSON array; none for any other value.
-pub(crate) fn items(array: &Value) -> &[Value] {
+pub fn items(array: &Value) -> &[Value] {
     array.as_array().map_or(&[], Vec::as_slice)
 }
 
 /// Creates the stream `ORDERS` with five messages, and the consumer `eu`, whose filter matches three of them.
-pub(crate) async fn add_orders(cluster: &Cluster) -> Result<()> {
+pub async fn add_orders(cluster: &Cluster) -> Result<()> {
     let mut ann = login(cluster.node(0), "ann").await?;
     let stream = json!({ "name": "ORDERS", "subjects": ["orders.>"], "num_replicas": cluster.nodes().len() });
     let config = json!({ "durable_name": "eu", "ack_policy": "explicit", "filter_subject": "orders.eu.*" });
