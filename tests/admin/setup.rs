@@ -198,7 +198,8 @@ async fn changed_paths_select_their_crates_and_suites() -> Result<()> {
         ("broker/protocols/mqtt/src/gone/x.rs", "crates: broker/protocols/mqtt; suites: mqtt\n", 0),
         ("cli/src/backup.rs cli/backup/Cargo.toml", "crates: cli cli/backup; suites: admin backup\n", 0),
         ("tests/leaf/main.rs tests/mqtt/conftest.py", "crates: tests; suites: leaf lint-scripts mqtt\n", 0),
-        ("README.md cli/src/connection.rs", "lacks cli/src/connection.rs, so everything runs", 1),
+        ("protocol/src/wire/mod.rs", "crates: protocol; suites: api simulation\n", 0),
+        ("README.md Cargo.lock", "lacks Cargo.lock, so everything runs", 1),
     ] {
         let script = format!(
             r". deploy/lib/environment; . deploy/lib/changed; printf '%s\n' {paths} | select_changed"
@@ -206,6 +207,14 @@ async fn changed_paths_select_their_crates_and_suites() -> Result<()> {
         check(&script, selected, status).await?;
     }
     Ok(())
+}
+
+#[tokio::test]
+async fn no_crate_of_the_product_runs_everything() -> Result<()> {
+    let script = r". deploy/lib/environment; . deploy/lib/changed
+        find broker cli protocol raft storage -name lib.rs | select_changed";
+
+    check(script, "changed crates: broker ", 0).await
 }
 
 #[test]
