@@ -9,7 +9,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 /// What to do with a cluster whose servers are too old to work with this build.
-pub const UPGRADE_STEP: &str = "upgrade that cluster to 0.7.0 and finalize it, or stop all its servers and start them on the new version";
+pub const UPGRADE_STEP: &str = "upgrade that cluster to 0.8.0 and finalize it, or stop all its servers and start them on the new version";
 
 /// A set of apply rules, replicated commands and row encodings.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, Hash, Ord, PartialEq, PartialOrd, Serialize)]
@@ -20,7 +20,7 @@ impl FeatureLevel {
     /// 0.8.0.
     pub const V8: Self = Self(8);
     /// The previous release's level, and the oldest at which a server serves. Older ones are only replayed.
-    pub const FLOOR: Self = Self(7);
+    pub const FLOOR: Self = Self(8);
     /// The level at which this build starts a new cluster.
     pub const LATEST: Self = Self(9);
 

@@ -7,11 +7,11 @@ use anyhow::{Context as _, Result};
 use crate::program::Program;
 
 /// `deploy/lib/releases` has the same.
-const COMMIT: &str = "20e6dea8";
+const COMMIT: &str = "cc773b8e";
 /// The version that its servers report.
-pub const VERSION: &str = "0.7.0";
+pub const VERSION: &str = "0.8.0";
 /// The feature level of a cluster that it creates, which is the oldest that this build serves.
-pub const LEVEL: u64 = 7;
+pub const LEVEL: u64 = 8;
 
 /// Its server.
 ///

@@ -100,7 +100,7 @@ async fn with_standbys_in(sides: &[Side]) -> Result<Sites> {
     Ok(sites)
 }
 
-/// The release does not know the key, so a server gets it together with this build.
+/// Gives a server the setting, and restarts it from this build.
 async fn upgrade_with(cluster: &mut Cluster, index: usize, setting: &str) -> Result<()> {
     cluster.reword(index, &[("levee {\n", &format!("levee {{\n  {setting}\n"))])?;
     replace(cluster, index, &Program::subject()?).await

@@ -3,7 +3,6 @@
 //! `deploy/test --upgrade` builds the release and names its directory in `LEVEE_RELEASES`.
 
 mod auto_finalize;
-mod cluster_password;
 mod load;
 mod mqtt;
 mod sites;
@@ -99,10 +98,6 @@ async fn three_servers_are_upgraded_rolled_back_and_finalized() -> Result<()> {
     }
 
     replace(&mut cluster, 1, &new).await?;
-    let (client, audit) = (cluster.client(0).await?, json!({}));
-    let refused = api_ok(&client, "LEVEE.AUDIT", &audit).await;
-    ensure!(refused.as_ref().is_err_and(|error| error.to_string().contains("level 8")), "{refused:?}");
-    cluster.node(0).logs("an audit record", PATIENCE, "audit: stream.create").await?;
     upgrade::finalize(&cluster.node(0).url()).await?;
     for index in 0..3 {
         ensure!(
@@ -110,7 +105,7 @@ async fn three_servers_are_upgraded_rolled_back_and_finalized() -> Result<()> {
             "every server has the new level when the command returns"
         );
     }
-    let records = api_ok(&client, "LEVEE.AUDIT", &audit).await?["records"].take();
+    let records = api_ok(&cluster.client(0).await?, "LEVEE.AUDIT", &json!({})).await?["records"].take();
     ensure!(records[0]["action"] == "cluster.finalize", "{records}");
     exercise(&cluster, &load, "finalized").await?;
 

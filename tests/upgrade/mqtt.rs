@@ -1,18 +1,16 @@
-//! A shared subscription has a push consumer as long as the release can return, and a pull consumer afterwards.
+//! A shared subscription whose members are on servers of both releases.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
 
 use anyhow::{Context as _, Result, ensure};
 use futures::future::select_all;
-use levee_tests::client::api_ok;
 use levee_tests::cluster::{Cluster, Setup};
 use levee_tests::mqtt::{Connection, Outgoing, PUBACK, Publish, Qos, text};
 use levee_tests::ports::Port;
 use levee_tests::program::Program;
 use levee_tests::wait::{PATIENCE, wait_until};
 use levee_tests::{release, upgrade};
-use serde_json::Value;
 
 use crate::replace;
 
@@ -20,9 +18,6 @@ const TOPIC: &str = "jobs";
 const JOBS_PER_STAGE: u16 = 12;
 const SUBSCRIBE: u8 = 0x82;
 const SUBACK: u8 = 0x90;
-/// How the names of the two kinds of consumer begin.
-const PUSH: &str = "shared";
-const PULL: &str = "group";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_group_gets_every_message_through_an_upgrade_a_rollback_and_finalizing() -> Result<()> {
@@ -50,17 +45,12 @@ async fn a_group_gets_every_message_through_an_upgrade_a_rollback_and_finalizing
         let mut alone = [members.swap_remove(index)];
         drop(members);
         receive(&mut alone, publish(servers[index], &format!("live{stage}")).await?).await?;
-        assert_eq!(consumer_kinds(&cluster).await?, [PUSH], "at stage {stage}");
     }
 
     let mut members = connect_members(&servers).await?;
     let mut unacknowledged = publish(servers[0], "before").await?;
     upgrade::finalize(&cluster.node(0).url()).await?;
     unacknowledged.extend(publish(servers[1], "during").await?);
-    wait_until("a pull consumer has replaced the push consumer", PATIENCE, async || {
-        Ok((consumer_kinds(&cluster).await? == [PULL]).then_some(()))
-    })
-    .await?;
     receive(&mut members, unacknowledged).await?;
     receive(&mut members, publish(servers[2], "after").await?).await
 }
@@ -89,7 +79,7 @@ async fn publish(server: SocketAddr, stage: &str) -> Result<BTreeSet<String>> {
     Ok(jobs)
 }
 
-/// Acknowledges what arrives until no job is missing. A restart or the change of the consumer may repeat jobs.
+/// Acknowledges what arrives until no job is missing. A restart may repeat jobs.
 async fn receive(members: &mut [Connection], mut missing: BTreeSet<String>) -> Result<()> {
     while !missing.is_empty() {
         let reads = select_all(members.iter_mut().map(|member| Box::pin(member.read())));
@@ -101,11 +91,4 @@ async fn receive(members: &mut [Connection], mut missing: BTreeSet<String>) -> R
         missing.remove(&job.payload);
     }
     Ok(())
-}
-
-/// [`PUSH`] or [`PULL`] for each consumer of a group.
-async fn consumer_kinds(cluster: &Cluster) -> Result<Vec<&'static str>> {
-    let listed = api_ok(&cluster.client(0).await?, "CONSUMER.NAMES.$MQTT_messages", &Value::Null).await?;
-    let names = listed["consumers"].as_array().into_iter().flatten().filter_map(Value::as_str);
-    Ok(names.filter_map(|name| [PUSH, PULL].into_iter().find(|kind| name.starts_with(kind))).collect())
 }

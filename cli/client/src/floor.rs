@@ -6,7 +6,7 @@ use levee_protocol::feature_level::FeatureLevel;
 /// A cluster is below [`FeatureLevel::FLOOR`], so it would ignore parts of requests, or leave out parts of responses.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "{} is at {}, and this version needs {} or more: upgrade it to 0.7.0 and run `levee upgrade finalize`, or stop its \
+    "{} is at {}, and this version needs {} or more: upgrade it to 0.8.0 and run `levee upgrade finalize`, or stop its \
      servers and start them on this version",
     if .site.is_empty() { "the cluster".to_owned() } else { format!("site '{}'", .site) },
     .level.map_or_else(|| "an old feature level".to_owned(), |level| format!("feature level {level}")),

@@ -50,7 +50,7 @@ pub(super) fn plan(plan: &RecoveryPlan) -> String {
         text.push_str("Lost servers can never return. If one can still be started, start it instead.\n");
     }
     if plan.finalizes_upgrade {
-        text.push_str("The feature level rises to that of 0.7.0: no server can go back to an older version afterwards.\n");
+        text.push_str("The feature level rises to that of 0.8.0: no server can go back to an older version afterwards.\n");
     }
     if plan.resumes {
         text.push_str("An earlier recovery was interrupted. This one completes it.\n");

@@ -21,7 +21,7 @@ pub fn default_count(servers: usize) -> i32 {
 /// A server that knows no level yet is most likely founding a cluster.
 #[must_use]
 pub fn count_to_request(level: FeatureLevel, servers: usize) -> i32 {
-    if level == FeatureLevel::FLOOR { default_count(servers) } else { 0 }
+    if level == FeatureLevel(7) { default_count(servers) } else { 0 }
 }
 
 /// The `num_replicas` to request for a standby in a site of this level and size, unless the operator names one. If the origin
@@ -68,6 +68,6 @@ mod tests {
         assert_eq!(count(1, true, FeatureLevel::V8, 3), 0);
         assert_eq!(count(1, false, FeatureLevel::V8, 3), 1);
         assert_eq!(count(5, false, FeatureLevel::V8, 3), 3);
-        assert_eq!(count(2, true, FeatureLevel::FLOOR, 3), 2);
+        assert_eq!(count(2, true, FeatureLevel(7), 3), 2);
     }
 }

@@ -132,7 +132,8 @@ async fn is_recovered_from_one_server(mut cluster: Cluster, recording: Recording
     let survivor = cluster.node(LONGEST_TAILS);
     let recover = async |flag: &str| {
         let mut command = Command::new(cluster.program().path());
-        tools::output(command.args(["recover", flag, "--server", &operator_url(survivor)])).await
+        // Without a gap, the sequences can be compared with the recorded ones.
+        tools::output(command.args(["recover", flag, "--no-gap", "--server", &operator_url(survivor)])).await
     };
     wait_until("a recovery is possible", PATIENCE, async || recover("--dry-run").await.map(Some)).await?;
 

@@ -191,7 +191,7 @@ fn a_promotion_completes_the_release_of_a_deleted_consumers_messages() {
 #[test]
 fn the_lag_of_a_standby_below_level_8_grows_while_it_waits_for_the_sweeps() {
     let config = StreamConfig { allow_rollup_hdrs: true, ..plain_config() };
-    let mut sites = Sites::new(1, &config, FeatureLevel::FLOOR);
+    let mut sites = Sites::new(1, &config, FeatureLevel(7));
     let standby = Some(standby::position(sites.copy.machine(), Runs::default()));
     let request = Subscribe { window_bytes: u64::MAX, standby, ..Subscribe::default() };
     let mut sender = FeedSender::new(sites.tiny.machine(), request).unwrap();

@@ -217,13 +217,12 @@ impl Site {
     /// # Errors
     /// When the command can not be started or does not end.
     pub async fn levee(&self, arguments: &[&str]) -> Result<Output> {
-        let path = self.cluster.program().path();
-        let mut command = Command::new(path);
+        let mut command = Command::new(self.cluster.program().path());
         command.args(arguments);
-        // These tests have clients in both sites. An earlier release leaves them there without the flag.
+        // These tests have clients in both sites.
         let moves_clients = matches!(arguments, ["site", "protect" | "promote" | "switchover", ..])
             && arguments.iter().any(|word| matches!(*word, "--all" | "--all-accounts"));
-        if moves_clients && path == crate::program::Program::subject()?.path() {
+        if moves_clients {
             command.arg("--keep-clients");
         }
         self.run(command.arg("--server").arg(self.url()?)).await

@@ -71,7 +71,7 @@ mod tests {
     fn a_build_before_the_previous_release_is_refused_with_the_upgrade_step() {
         for old in [build(0, 0), build(1, FeatureLevel::FLOOR.0 - 1)] {
             let refusal = check(&old, FeatureLevel::default()).unwrap_err().to_string();
-            assert!(refusal.contains("upgrade that cluster to 0.7.0"), "{refusal}");
+            assert!(refusal.contains("upgrade that cluster to 0.8.0"), "{refusal}");
         }
     }
 

@@ -65,7 +65,7 @@ async fn ask_for_floor(jetstream: &JetStream) {
             return;
         }
         tracing::error!(
-            "this server serves no stream until the cluster's upgrade to 0.7.0 is finalized, which failed: {}",
+            "this server serves no stream until the cluster's upgrade to 0.8.0 is finalized, which failed: {}",
             error.description
         );
         tokio::time::sleep(FLOOR_RETRY * 10).await;

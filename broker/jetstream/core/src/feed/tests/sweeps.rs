@@ -15,7 +15,7 @@ fn a_promotion_never_finds_a_part_of_a_sweep() {
     ];
     for removal in removals {
         let (mut origin, mut standby) = (origin(0), Bench::default());
-        standby.apply(&StreamCommand::RaiseLevel { level: FeatureLevel::FLOOR });
+        standby.apply(&StreamCommand::RaiseLevel { level: FeatureLevel(7) });
         configure(&mut standby, standby_config(&config(), "east", 1), NOW.plus(Nanos(1)));
         configure(&mut origin, StreamConfig { retention: RetentionPolicy::Interest, ..config() }, NOW);
         create_consumer(&mut origin, "c");
