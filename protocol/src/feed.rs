@@ -69,7 +69,7 @@ pub struct StandbyPosition {
     /// Later messages that it can copy locally after a rejoin. The origin lists those instead of sending them.
     #[prost(message, required, tag = "4")]
     pub seeded: Runs,
-    /// Set if it applies [`Cut`]s. 0.7.0 sends none without it. See [`Progress::confirmed_seq`].
+    /// See [`Progress::confirmed_seq`].
     #[prost(uint64, optional, tag = "5")]
     pub confirmed_seq: Option<u64>,
     /// The [`Erasures::count`] that it has been sent.
@@ -81,7 +81,7 @@ pub struct StandbyPosition {
     /// The highest [`Cut::origin_removed`] that it has been sent.
     #[prost(uint64, tag = "12")]
     pub origin_removed: u64,
-    /// Whether it applies [`Cut::state`], [`Cut::transactions`] and [`RemovedId::batch`]. 0.7.0 sends none without it.
+    /// Always set. An origin of 0.8.0 refuses a standby without it.
     #[prost(bool, tag = "13")]
     pub takes_state: bool,
     /// See [`Progress::promotion_seq`].
@@ -90,12 +90,12 @@ pub struct StandbyPosition {
     /// The [`TransactionTable::committed_at`] of its last cut.
     #[prost(sint64, tag = "17")]
     pub committed_at: i64,
-    /// Whether it applies [`Cut::sweeps`], which needs feature level 8. Otherwise its feed waits for their end.
+    /// Whether it applies [`Cut::sweeps`] and [`Changes::erased`]. An origin refuses a standby that does not.
     #[prost(bool, tag = "18")]
     pub takes_sweeps: bool,
-    /// The id of its newest erasure, or 0. Absent unless it applies [`Changes::erased`], which needs feature level 8.
-    #[prost(fixed64, optional, tag = "19")]
-    pub newest_erasure: Option<u64>,
+    /// The id of its newest erasure, or 0. It is encoded even then, because an origin of 0.8.0 sends no erasures without it.
+    #[prost(fixed64, required, tag = "19")]
+    pub newest_erasure: u64,
 }
 
 impl StandbyPosition {

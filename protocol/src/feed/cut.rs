@@ -21,7 +21,7 @@ pub struct Cut {
     /// Messages that consumers have settled. They are removed at once, because no other message stands in for them.
     #[prost(message, required, tag = "3")]
     pub acked: Runs,
-    /// Absent unless the standby [takes it](super::StandbyPosition::takes_state). Feature level 4.
+    /// Absent if the origin is a standby itself. Feature level 4.
     #[prost(message, optional, tag = "4")]
     pub state: Option<CutState>,
     /// How many messages the origin had removed when it sent this. The standby may get any of those as a gap. Feature level 4.
@@ -30,7 +30,7 @@ pub struct Cut {
     /// Absent if the origin has never had a transaction. Feature level 4.
     #[prost(message, optional, boxed, tag = "13")]
     pub transactions: Option<Box<TransactionTable>>,
-    /// All that the origin has yet to complete, if the standby [takes them](super::StandbyPosition::takes_sweeps).
+    /// All that the origin has yet to complete.
     #[prost(message, repeated, tag = "18")]
     pub sweeps: Vec<Sweep>,
 }

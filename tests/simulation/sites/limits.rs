@@ -118,7 +118,7 @@ fn a_standby_takes_a_lower_limit_per_subject_only_after_the_deletes_that_made_ro
 }
 
 #[test]
-fn a_new_standby_awaits_or_carries_the_sweep_that_makes_room_for_a_limit() {
+fn a_new_standby_carries_the_sweep_that_makes_room_for_a_limit() {
     for level in [FeatureLevel::FLOOR, FeatureLevel::LATEST] {
         let (mut origin, ..) = sites();
         origin.configure(StreamConfig {

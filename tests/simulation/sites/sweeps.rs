@@ -5,13 +5,11 @@
 
 use std::sync::Arc;
 
-use levee_broker_core::feed::{Delay, FeedSender, Next, standby};
 use levee_protocol::api::backup::Page;
 use levee_protocol::api::site::standby_config;
 use levee_protocol::api::{PurgeRequest, RetentionPolicy, StreamConfig};
 use levee_protocol::command::StreamCommand;
 use levee_protocol::feature_level::FeatureLevel;
-use levee_protocol::feed::{Runs, Subscribe};
 use levee_protocol::ids::ConsumerName;
 use levee_protocol::time::{Nanos, Timestamp};
 use levee_protocol::wire::headers::HeaderBlock;
@@ -36,11 +34,11 @@ struct Sites {
 }
 
 impl Sites {
-    fn new(seed: u64, config: &StreamConfig, level: FeatureLevel) -> Self {
+    fn new(seed: u64, config: &StreamConfig) -> Self {
         let [mut tiny, whole] =
             [(); 2].map(|()| Site::new("east", config.clone(), FeatureLevel::LATEST, NOW));
         tiny.stream.machine.set_sweep_step(1);
-        let copy = Site::new("west", standby_config(config, "east", 1), level, NOW);
+        let copy = Site::new("west", standby_config(config, "east", 1), FeatureLevel::LATEST, NOW);
         let mut rng = Rng::new(seed, "sweeps");
         // A small window keeps the standby between two cuts.
         let window = rng.pick(&[400, 1 << 20]);
@@ -145,7 +143,7 @@ fn standbys_and_backups_have_whole_purges_while_the_sweeps_never_end() {
     levee_broker_core::invariants::check_any_size();
     let config = StreamConfig { allow_rollup_hdrs: true, ..plain_config() };
     for seed in 1..=20 {
-        let mut sites = Sites::new(seed, &config, FeatureLevel::LATEST);
+        let mut sites = Sites::new(seed, &config);
         for round in 1..=90 {
             sites.keep_sweeping();
             tick(&mut sites.tiny);
@@ -170,7 +168,7 @@ fn standbys_and_backups_have_whole_purges_while_the_sweeps_never_end() {
 #[test]
 fn a_promotion_completes_the_release_of_a_deleted_consumers_messages() {
     let config = StreamConfig { retention: RetentionPolicy::Interest, ..plain_config() };
-    let mut sites = Sites::new(1, &config, FeatureLevel::LATEST);
+    let mut sites = Sites::new(1, &config);
     let [all, one] = ["all", "one"].map(|name| ConsumerName::parse(name).unwrap());
     sites.in_both(|site| site.create_consumer(&all, "s.*"));
     sites.in_both(|site| site.create_consumer(&one, "s.1"));
@@ -185,29 +183,5 @@ fn a_promotion_completes_the_release_of_a_deleted_consumers_messages() {
         sites.catch_up(&mut |_| {});
         assert_eq!(seqs(&promoted(&sites.copy).unwrap()), seqs(&sites.whole));
         tick(&mut sites.tiny);
-    }
-}
-
-#[test]
-fn the_lag_of_a_standby_below_level_8_grows_while_it_waits_for_the_sweeps() {
-    let config = StreamConfig { allow_rollup_hdrs: true, ..plain_config() };
-    let mut sites = Sites::new(1, &config, FeatureLevel(7));
-    let standby = Some(standby::position(sites.copy.machine(), Runs::default()));
-    let request = Subscribe { window_bytes: u64::MAX, standby, ..Subscribe::default() };
-    let mut sender = FeedSender::new(sites.tiny.machine(), request).unwrap();
-    let mut delay = Delay::default();
-
-    for seconds in 0..10 {
-        sites.keep_sweeping();
-        tick(&mut sites.tiny);
-        let now = NOW.plus(Nanos::from_secs(seconds));
-        let Next::Send(update) = sender.poll(sites.tiny.machine(), &sites.tiny.stream.view, now).unwrap()
-        else {
-            panic!("a heartbeat is due")
-        };
-        delay.on_update(&update, now);
-
-        assert!(update.answer.seqs.is_empty() && update.cut.is_none());
-        assert_eq!(delay.time(), Nanos::from_secs(seconds));
     }
 }

@@ -92,7 +92,6 @@ impl Follower {
     async fn follow(&self, host: &StreamHost, replica: &Replica) -> Failed {
         loop {
             let (position, witness) = position(host.replicas(), replica)?;
-            let takes_sweeps = position.takes_sweeps;
             let request = FetchRequest { witness, ..self.request(false) };
             // A feed from a server that has died fails only when its link times out, so the new leader announces itself.
             let subscribed = tokio::select! {
@@ -100,7 +99,7 @@ impl Follower {
                 () = self.leader_changed.notified() => continue,
             };
             let stored = match subscribed.inspect(|_| self.origin_loss.on_subscribed()) {
-                Ok(feed) => self.store_updates(host, replica, feed, takes_sweeps).await,
+                Ok(feed) => self.store_updates(host, replica, feed).await,
                 Err(failed) => Err(failed),
             };
             if let Err(failed) = stored {
@@ -109,13 +108,12 @@ impl Follower {
         }
     }
 
-    /// Returns without an error when the origin has a new leader, or when the standby has begun to take sweeps.
+    /// Returns without an error when the origin has a new leader.
     async fn store_updates(
         &self,
         host: &StreamHost,
         replica: &Replica,
         mut feed: Feed,
-        takes_sweeps: bool,
     ) -> Result<(), Failed> {
         loop {
             // Both are cancel safe.
@@ -126,7 +124,7 @@ impl Follower {
             self.puller.lock().on_response(&update.answer, host.server.clock().now());
             store(host, &self.api, replica, update, Some(&self.overdraft)).await?;
             self.puller.lock().on_stored();
-            let (stored, seqs, is_outdated) = replica.read(|machine, _| {
+            let (stored, seqs) = replica.read(|machine, _| {
                 let (kept, transactions) =
                     (machine.site().promotion_point(), machine.site().confirmed_transactions());
                 let seqs = standby::confirmed_seq(machine).map(|confirmed| StandbySeqs {
@@ -134,12 +132,9 @@ impl Follower {
                     confirmed,
                     transactions,
                 });
-                (machine.last_seq().0, seqs, machine.follows_sweeps() != takes_sweeps)
+                (machine.last_seq().0, seqs)
             });
             feed.confirm(stored, seqs.ok_or(None)?).await;
-            if is_outdated {
-                return Ok(());
-            }
         }
     }
 

@@ -54,8 +54,8 @@ impl ChangeTracker {
         standby: RemoteStream,
         position: &StandbyPosition,
     ) -> Result<Self, ApiError> {
-        if !position.takes_state {
-            // A stream on 0.7.0 may subscribe before it has adopted its cluster's level, and would ignore parts of the cuts.
+        if !position.takes_sweeps {
+            // A stream on 0.8.0 may subscribe before it has adopted its cluster's level, and would ignore parts of the cuts.
             return Err(ApiError::not_available());
         }
         super::standby::check_position(machine, position)?;
@@ -75,16 +75,6 @@ impl ChangeTracker {
             schedules: None,
             due: Timestamp::ZERO,
         })
-    }
-
-    /// Whether the feed waits for a sweep, which a standby below feature level 8 would not continue after a promotion.
-    ///
-    /// In zero-loss mode publishes would fail meanwhile, so that standby gets each step. Its feed only waits to begin while the
-    /// stream exceeds a limit, because the standby may have no earlier limit to keep.
-    pub(super) fn awaits_sweep(&self, machine: &StreamMachine) -> bool {
-        !self.cuts.sends_sweeps()
-            && machine.is_sweeping()
-            && (!self.is_zero_loss(machine) || (self.state.is_none() && machine.is_shrinking()))
     }
 
     /// A standby passes its origin's configuration on, but delays no acknowledgement.

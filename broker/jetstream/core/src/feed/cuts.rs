@@ -25,8 +25,8 @@ pub(super) struct Cuts {
     holds_messages: bool,
     /// How many secure deletes the standby has been sent.
     erasures: u64,
-    /// The id of the newest erasure that it has, or gets with `erased`. `None` if it takes none.
-    newest_erasure: Option<u64>,
+    /// The id of the newest erasure that it has, or gets with `erased`.
+    newest_erasure: u64,
     /// Erasures that are sent once it has reached a cut, and so has removed their messages.
     erased: Option<Box<ErasureList>>,
     /// The last [`Cut::origin_removed`] that was sent.
@@ -34,8 +34,8 @@ pub(super) struct Cuts {
     /// `None` if the cuts have no state.
     state: Option<SentState>,
     transactions: SentTransactions,
-    /// Those of the last cut that was picked. `None` if the standby does not take them.
-    sweeps: Option<Vec<Sweep>>,
+    /// Those of the last cut that was picked.
+    sweeps: Vec<Sweep>,
     pub(super) budget: Arc<CopyBudget>,
 }
 
@@ -118,7 +118,7 @@ impl Cuts {
             // A standby that is between cuts itself has no state that matches its messages.
             state: (machine.site().role() != Role::Standby).then(SentState::default),
             transactions: SentTransactions::default(),
-            sweeps: position.takes_sweeps.then(Vec::new),
+            sweeps: Vec::new(),
             budget: Arc::default(),
         }
     }
@@ -143,27 +143,21 @@ impl Cuts {
     }
 
     fn lacks_erasures(&self, machine: &StreamMachine) -> bool {
-        self.erased.is_some()
-            || self.newest_erasure.is_some_and(|id| id != machine.carried().erasures.newest())
+        self.erased.is_some() || self.newest_erasure != machine.carried().erasures.newest()
     }
 
     /// Takes the erasures that precede a cut whose removals have all been sent.
     fn pick_erasures(&mut self, machine: &StreamMachine) {
         let erasures = machine.carried().erasures;
-        if let Some(id) = self.newest_erasure.filter(|id| *id != erasures.newest() && self.erased.is_none()) {
-            (self.newest_erasure, self.erased) =
-                (Some(erasures.newest()), Some(Box::new(erasures.after(id))));
+        if self.newest_erasure != erasures.newest() && self.erased.is_none() {
+            self.erased = Some(Box::new(erasures.after(self.newest_erasure)));
+            self.newest_erasure = erasures.newest();
         }
     }
 
     /// Whether the cuts carry the positions in the sources.
     pub(super) fn sends_state(&self) -> bool {
         self.state.is_some()
-    }
-
-    /// Whether the cuts carry the unfinished sweeps.
-    pub(super) fn sends_sweeps(&self) -> bool {
-        self.sweeps.is_some()
     }
 
     /// The unsent part of the cut, and its last sequence. A cut that can no longer be reached is abandoned.
@@ -237,15 +231,15 @@ impl Cuts {
         let continues = ahead.is_some() && !(has_gaps && origin_removed > self.removed);
         let state = self.state.as_mut().map(|sent| sent.next(machine, ahead.is_none()));
         let changed = if ahead.is_none() { self.transactions.pick(machine) } else { None };
-        let sent = self.sweeps.as_mut().filter(|_| ahead.is_none());
-        let has_other_sweeps = sent.is_some_and(|sent| std::mem::replace(sent, machine.sweeps()) != *sent);
+        let has_other_sweeps =
+            ahead.is_none() && std::mem::replace(&mut self.sweeps, machine.sweeps()) != self.sweeps;
         let has_moved = changed.is_some()
             || has_other_sweeps
             || state.as_ref().is_some_and(|state| !state.sources.is_empty());
         if has_moved || !((continues || is_plain) && removals.is_none() && acked.is_empty()) {
             let removals = removals.unwrap_or_default();
             let transactions = changed.or_else(|| self.transactions.table.clone()).map(Box::new);
-            let sweeps = self.sweeps.clone().unwrap_or_default();
+            let sweeps = self.sweeps.clone();
             update.cut = Some(Cut { seq, removals, acked, origin_removed, state, transactions, sweeps });
             self.removed = origin_removed;
         }

@@ -151,12 +151,9 @@ impl FeedSender {
         {
             return Ok(Next::Wait(ChangeTracker::INTERVAL));
         }
-        if self.standby.as_ref().is_some_and(|(tracker, _)| tracker.awaits_sweep(machine)) {
-            return Ok(self.pause(machine, None, now));
-        }
         let limit = self.lease.as_ref().and_then(|lease| lease.limit(machine));
         if let Some(limit) = limit.filter(|limit| *limit < self.request.from) {
-            return Ok(self.pause(machine, Some(limit), now));
+            return Ok(self.pause(machine, limit, now));
         }
         self.request.count = self.counted_at.plus(HEARTBEAT) <= now;
         // With several updates in a window, the link stays busy while a report returns.
@@ -198,14 +195,13 @@ impl FeedSender {
     }
 
     /// Sends only empty updates. At the `limit` of a lease, their reports lead to the renewal, or to another attempt at it.
-    fn pause(&mut self, machine: &StreamMachine, limit: Option<u64>, now: Timestamp) -> Next {
-        let needs_probe =
-            self.lease.as_ref().zip(limit).is_some_and(|(lease, limit)| lease.needs_probe(limit));
+    fn pause(&mut self, machine: &StreamMachine, limit: u64, now: Timestamp) -> Next {
+        let needs_probe = self.lease.as_ref().is_some_and(|lease| lease.needs_probe(limit));
         if !needs_probe && now < self.sent_at.plus(HEARTBEAT) {
             return Next::Wait(ChangeTracker::INTERVAL);
         }
         let answer = withheld(machine, self.request.from);
-        self.send(Update { number: self.number, answer, ..Update::default() }, machine, limit, now)
+        self.send(Update { number: self.number, answer, ..Update::default() }, machine, Some(limit), now)
     }
 
     fn send(

@@ -8,7 +8,6 @@ use levee_protocol::api::site::stop_reason::REJOIN;
 use levee_protocol::api::site::{IMPORT_SITE, Role};
 use levee_protocol::command::OriginClaim;
 use levee_protocol::command::site::RemoteStream;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::{Changes, Lineage, MessageStamp, Runs, StandbyPosition, Update};
 use levee_protocol::history::Verdict;
 use levee_protocol::ids::Seq;
@@ -34,8 +33,8 @@ pub fn position(machine: &StreamMachine, seeded: Runs) -> StandbyPosition {
         takes_state: true,
         promotion_seq: Some(machine.site().promotion_point()),
         committed_at: machine.last_commit().0,
-        takes_sweeps: machine.follows_sweeps(),
-        newest_erasure: (machine.level() >= FeatureLevel::V8).then(|| machine.carried().erasures.newest()),
+        takes_sweeps: true,
+        newest_erasure: machine.carried().erasures.newest(),
     }
 }
 

@@ -20,7 +20,6 @@ mod gaps;
 mod leases;
 mod old_levels;
 mod promotion;
-mod sweeps;
 
 const NOW: Timestamp = Timestamp(1_000_000_000_000);
 

@@ -263,7 +263,7 @@ fn a_standby_takes_no_size_limit_that_it_exceeds() {
 #[test]
 fn an_origin_does_not_feed_a_standby_that_would_ignore_parts_of_its_cuts() {
     let mut position = standby::position(&empty_standby().machine, Runs::default());
-    position.takes_state = false;
+    position.takes_sweeps = false;
 
     let fed =
         FeedSender::new(&origin(1).machine, Subscribe { standby: Some(position), ..Subscribe::default() });
