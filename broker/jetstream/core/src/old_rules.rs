@@ -120,6 +120,8 @@ rules! {
     V7 logs_removals;
     /// Limits removed the messages that a trigger had not finished.
     V8 limits_wait_for_triggers;
+    /// An erasure was refused, and a standby ignored those of its origin.
+    V8 has_erasures;
 
     // Consumers.
 
@@ -243,6 +245,8 @@ rules! {
     V8 recovers_with_gaps;
     /// A possible loss replaced the record of the one before.
     V8 keeps_earlier_losses;
+    /// A standby ignored its origin's unfinished sweeps, so it showed the purged messages until their removals arrived.
+    V8 carries_sweeps;
 }
 
 /// Migrates a stream whose level is about to rise to `to`.

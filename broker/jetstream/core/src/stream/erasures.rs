@@ -6,7 +6,6 @@
 use levee_protocol::api::erasure::{Erasure, ErasureList, Selection};
 use levee_protocol::api::{ApiError, PurgeRequest};
 use levee_protocol::command::Erase;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::subject::Filter;
 use prost::Message as _;
 
@@ -16,6 +15,7 @@ use super::recent::{ENTRY_BYTES, Entry, Recent};
 use super::retention::purge::Purge;
 use super::state::Settings;
 use super::{MessageView, Outcome, ReadFailed, Reply, StreamMachine};
+use crate::old_rules::Rules;
 
 /// A standby ignores a larger entry. No origin has one, but a restore sends its list as a client.
 const FOLLOWED_BYTES_MAX: usize = 8 << 10;
@@ -69,7 +69,7 @@ impl StreamMachine {
             return Err(ApiError::erasure_refused("the stream has deny_purge"));
         }
         // Late arrivals are in the store, but not in the stream.
-        if self.level < FeatureLevel::V8 || self.site().late_arrivals().is_some() {
+        if !self.level.has_erasures() || self.site().late_arrivals().is_some() {
             return Err(ApiError::not_available());
         }
         // A purge spares the records of open transactions.
@@ -140,7 +140,7 @@ impl StreamMachine {
 
     /// A standby takes the erasures of its origin, whose messages it has removed already.
     pub(super) fn follow_erased(&mut self, list: &ErasureList, outcome: &mut Outcome) {
-        if self.level < FeatureLevel::V8 {
+        if !self.level.has_erasures() {
             return;
         }
         for erasure in list.entries.iter().filter(|erasure| erasure.bytes() <= FOLLOWED_BYTES_MAX) {

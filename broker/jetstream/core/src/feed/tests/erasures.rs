@@ -6,7 +6,7 @@ use levee_protocol::command::Erase;
 use super::*;
 use crate::stream::Outcome;
 
-fn erase(stream: &mut Bench, id: u64, subject: &str) -> Outcome {
+pub(super) fn erase(stream: &mut Bench, id: u64, subject: &str) -> Outcome {
     let erase = Box::new(Erase { id, selection: Selection::of_subject(subject), ..Erase::default() });
     stream.apply(&StreamCommand::Erase { now: NOW, erase })
 }

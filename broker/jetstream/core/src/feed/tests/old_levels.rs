@@ -3,7 +3,7 @@
 use levee_protocol::api::backup::{RESTORING_KEY, staged_name};
 use levee_protocol::api::schedule::ScheduleMark;
 use levee_protocol::api::site::{IMPORT_SITE, STANDBY_KEY, diverged_config};
-use levee_protocol::api::{AckPolicy, StreamSource};
+use levee_protocol::api::{AckPolicy, PurgeRequest, StreamSource};
 use levee_protocol::feed::{Changes, OriginState, SourcePosition};
 
 use super::*;
@@ -257,6 +257,35 @@ fn a_standby_takes_no_size_limit_that_it_exceeds() {
             OriginState::new(origin.machine.site().lineage(), &StreamConfig { max_msgs: 2, ..config() });
         site(&mut standby, SiteCommand::Follow(Changes { origin: Some(origin), ..Changes::default() }));
         standby.machine.site().origin_config().unwrap().max_msgs == 2
+    });
+}
+
+#[test]
+fn a_standby_keeps_the_sweeps_of_its_origin() {
+    changes_at(8, [0, 1], |level| {
+        let mut origin = origin(30);
+        let mut standby = standby_at(level, &origin);
+        origin.machine.set_sweep_step(1);
+        let request = PurgeRequest { seq: 20, ..PurgeRequest::default() };
+        origin.apply(&StreamCommand::Purge { now: NOW, request });
+        follow(&origin, &mut standby);
+        standby.machine.sweeps().len()
+    });
+}
+
+#[test]
+fn a_stream_and_its_standby_record_an_erasure() {
+    changes_at(8, [[false; 2], [true; 2]], |level| {
+        let (mut alone, mut origin) = (stream_at(level, config()), origin(3));
+        let mut standby = standby_at(level, &origin);
+        for stream in [&mut alone, &mut origin] {
+            erasures::erase(stream, 7, "s");
+        }
+        let mut sender = subscribe(&origin, &standby, Runs::default()).unwrap();
+        for seconds in 0..2 {
+            drain(&mut sender, &origin, &mut standby, &Bench::default(), NOW.plus(Nanos::from_secs(seconds)));
+        }
+        [alone, standby].map(|stream| stream.machine.has_erased(7))
     });
 }
 

@@ -8,7 +8,6 @@
 use std::collections::BTreeMap;
 
 use levee_protocol::api::{PublishIntent, RetentionPolicy, Rollup};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::{Cut, CutState, Sweep, TransactionTable};
 use levee_protocol::ids::Seq;
 use levee_protocol::record::Block;
@@ -145,7 +144,7 @@ impl SiteMut<'_> {
         }
         let Some(standby) = self.state.edit_standby() else { return Ok(effects) };
         let mut cut = standby.next_cut(new, before, point);
-        let has_sweeps = self.level >= FeatureLevel::V8;
+        let has_sweeps = self.level.carries_sweeps();
         if let Some(new) = new.filter(|_| has_sweeps) {
             cut.sweeps.clone_from(&new.sweeps);
         }

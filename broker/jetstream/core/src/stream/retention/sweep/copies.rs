@@ -1,11 +1,11 @@
 //! Copies carry a sweep as its rule. A standby keeps its origin's sweeps of the last cut in its own queue, where they hide the
 //! purged messages. It takes no step, because the origin's arrive as removals, until a promotion lets it go on. Feature level 8.
 
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed;
 use levee_protocol::subject::Filter;
 
 use super::{Rule, Sweep, Sweeps};
+use crate::old_rules::Rules;
 use crate::stream::StreamMachine;
 
 impl Sweep {
@@ -63,7 +63,7 @@ impl StreamMachine {
     /// Whether the queue has its origin's sweeps, and none of its own.
     #[must_use]
     pub fn follows_sweeps(&self) -> bool {
-        self.level >= FeatureLevel::V8 && self.site().is_frozen()
+        self.level.carries_sweeps() && self.site().is_frozen()
     }
 
     /// The sweeps that a copy must get with the stored messages. A standby has those of its origin.
