@@ -13,7 +13,6 @@ use levee_protocol::api::site::{
     ConflictKind, InfoRequest, ProtectRule, Replication, Role, may_protect, standby_config,
 };
 use levee_protocol::api::{StreamInfoRequest, call, code};
-use levee_protocol::feature_level::FeatureLevel;
 
 use crate::api_error;
 use crate::exit::OrInvalid as _;
@@ -302,9 +301,8 @@ pub(super) async fn create_standby(
         }
         let request = InfoRequest { config: true, ..InfoRequest::default() };
         let awaits_growth = there.api.info_with(name, &request).await?.awaits_growth;
-        let (level, servers) =
-            (here.status.feature_level.unwrap_or(FeatureLevel::FLOOR), here.status.servers);
-        let replicas = replicas.unwrap_or_else(|| of_standby(&origin.config, awaits_growth, level, servers));
+        let servers = here.status.servers;
+        let replicas = replicas.unwrap_or_else(|| of_standby(&origin.config, awaits_growth, servers));
         let detail = |count: i32| format!("new standby of {} (R{count})", options.from);
         let mut count = if replicas == 0 { default_count(servers) } else { replicas };
         if dry_run {

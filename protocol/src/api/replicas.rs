@@ -2,7 +2,6 @@
 
 use crate::api::site::resources::{MQTT_MESSAGES, MQTT_REFUSED, MQTT_RETAINED, MQTT_SESSIONS};
 use crate::api::{PersistMode, StreamConfig};
-use crate::feature_level::FeatureLevel;
 use crate::topic::GROUPS_STREAM;
 
 /// The default stream for the dead letters of connectors.
@@ -17,18 +16,11 @@ pub fn default_count(servers: usize) -> i32 {
     i32::try_from(servers).unwrap_or(i32::MAX).clamp(1, REPLICAS_DEFAULT)
 }
 
-/// The `num_replicas` that asks for the default. At feature level 7, a request without a count gets one replica.
-/// A server that knows no level yet is most likely founding a cluster.
-#[must_use]
-pub fn count_to_request(level: FeatureLevel, servers: usize) -> i32 {
-    if level == FeatureLevel(7) { default_count(servers) } else { 0 }
-}
-
-/// The `num_replicas` to request for a standby in a site of this level and size, unless the operator names one. If the origin
+/// The `num_replicas` to request for a standby in a site of this size, unless the operator names one. If the origin
 /// is still to grow, it is the default, so that the standby does not stay behind.
 #[must_use]
-pub fn of_standby(origin: &StreamConfig, awaits_growth: bool, level: FeatureLevel, servers: usize) -> i32 {
-    if awaits_growth && level >= FeatureLevel::V8 {
+pub fn of_standby(origin: &StreamConfig, awaits_growth: bool, servers: usize) -> i32 {
+    if awaits_growth {
         return 0;
     }
     origin.num_replicas.min(i32::try_from(servers).unwrap_or(i32::MAX)).max(1)
@@ -56,18 +48,12 @@ mod tests {
 
     #[test]
     fn a_standby_asks_for_the_default_only_if_its_origin_is_still_to_grow() {
-        let count = |num_replicas, awaits_growth, level, servers| {
-            of_standby(
-                &StreamConfig { num_replicas, ..StreamConfig::default() },
-                awaits_growth,
-                level,
-                servers,
-            )
+        let count = |num_replicas, awaits_growth, servers| {
+            of_standby(&StreamConfig { num_replicas, ..StreamConfig::default() }, awaits_growth, servers)
         };
 
-        assert_eq!(count(1, true, FeatureLevel::V8, 3), 0);
-        assert_eq!(count(1, false, FeatureLevel::V8, 3), 1);
-        assert_eq!(count(5, false, FeatureLevel::V8, 3), 3);
-        assert_eq!(count(2, true, FeatureLevel(7), 3), 2);
+        assert_eq!(count(1, true, 3), 0);
+        assert_eq!(count(1, false, 3), 1);
+        assert_eq!(count(5, false, 3), 3);
     }
 }

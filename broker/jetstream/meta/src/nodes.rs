@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use levee_cluster::Peers;
-use levee_protocol::api::replicas;
 use levee_protocol::command::meta::NodeRegistration;
 use levee_protocol::ids::{NodeId, REMOVED_SERVER};
 use levee_runtime::clock;
@@ -128,12 +127,6 @@ impl Nodes {
     #[must_use]
     pub fn cluster_size(&self) -> usize {
         self.meta.read(|machine| machine.nodes().count()).max(self.reachable().len())
-    }
-
-    /// The `num_replicas` with which a protocol asks for the default.
-    #[must_use]
-    pub fn replicas_to_request(&self) -> i32 {
-        replicas::count_to_request(self.meta.read(|machine| machine.level()), self.cluster_size())
     }
 
     /// The cluster this node is bound to, if it is yet.

@@ -109,8 +109,6 @@ pub(crate) struct MqttParts {
     pub(crate) sessions: Arc<Sessions>,
     /// The settings in force.
     pub(crate) settings: Arc<ArcSwap<Settings>>,
-    /// The number of the cluster's servers that can hold replicas.
-    pub(crate) jetstream_servers: Box<dyn Fn() -> usize + Send + Sync>,
     /// False if this site has no link to another, so that its streams are neither standbys nor fenced.
     pub(crate) may_be_linked: Box<dyn Fn() -> bool + Send + Sync>,
     /// The cluster's feature level. A server without JetStream does not know it.
@@ -132,16 +130,8 @@ impl MqttParts {
         // A server without JetStream does not know the links of its site.
         let links = jetstream.as_ref().map(|own| Arc::clone(own.server.links()));
         let may_be_linked = Box::new(move || links.as_ref().is_none_or(|links| links.has_remotes()));
-        // A server that is down counts, and so does one that is still joining.
-        let counted = Arc::clone(&peers);
-        let jetstream_servers = Box::new(move || {
-            let registered =
-                jetstream.as_ref().map_or(0, |own| own.nodes.meta().read(|machine| machine.nodes().count()));
-            let connected = counted.peers().iter().filter(|peer| peer.jetstream).count();
-            registered.max(connected + usize::from(jetstream.is_some()))
-        });
         let (sessions, settings) = (Arc::clone(sessions), Arc::clone(settings));
-        Self { sessions, settings, jetstream_servers, may_be_linked, level, peers }
+        Self { sessions, settings, may_be_linked, level, peers }
     }
 }
 

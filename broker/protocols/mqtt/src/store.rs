@@ -11,7 +11,7 @@ use levee_protocol::api::site::StatusRequest;
 use levee_protocol::api::site::resources::{MQTT_MESSAGES, MQTT_REFUSED, MQTT_RETAINED, MQTT_SESSIONS};
 use levee_protocol::api::{
     AccountLimits, ApiError, Call, DiscardPolicy, GetRequest, MessageSelector, RetentionPolicy, StreamConfig,
-    StreamInfo, call, code, replicas,
+    StreamInfo, call, code,
 };
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, Seq};
@@ -252,13 +252,11 @@ impl Store {
             return Ok(info);
         }
         let chosen = self.parts.settings.load().stream_replicas;
-        let level = (self.parts.level)().unwrap_or(FeatureLevel::FLOOR);
-        let default = || replicas::count_to_request(level, (self.parts.jetstream_servers)());
         let mut config = StreamConfig {
             name: stream.name.to_owned(),
             description: stream.description.to_owned(),
             subjects: vec![format!("{}>", stream.prefix)],
-            num_replicas: chosen.map_or_else(default, |count| i32::try_from(count).unwrap_or(i32::MAX)),
+            num_replicas: chosen.map_or(0, |count| i32::try_from(count).unwrap_or(i32::MAX)),
             allow_msg_ttl: true,
             ..StreamConfig::default()
         };

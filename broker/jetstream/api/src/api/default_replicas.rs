@@ -9,7 +9,6 @@ use levee_protocol::api::StreamConfig;
 use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::replicas::REPLICAS_DEFAULT;
 use levee_protocol::command::MetaCommand;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, NodeId, StreamName};
 use levee_upkeep::membership;
 
@@ -51,16 +50,15 @@ pub(super) async fn fill_in(cx: &Context<'_>, config: &mut StreamConfig, count: 
         return count;
     }
     let kept = config.num_replicas;
-    let is_at_level = cx.jetstream.nodes.meta().read(|meta| meta.level() >= FeatureLevel::V8);
     if !config.may_be_replicated() || check_replicas(cx, REPLICAS_DEFAULT).is_err() {
         config.num_replicas = 1;
     } else if cx.request.endpoint == Endpoint::StreamUpdate {
         config.num_replicas = count_after_update(cx, config);
-    } else if kept == 0 && is_at_level {
+    } else if kept == 0 {
         membership::wait_for_nodes(&cx.jetstream.nodes, REPLICAS_DEFAULT as usize).await;
         config.num_replicas = count_of_new(cx, config);
     }
-    if is_at_level && (kept == 0 || kept == config.num_replicas) { Count::Omitted } else { Count::Fixed }
+    if kept == 0 || kept == config.num_replicas { Count::Omitted } else { Count::Fixed }
 }
 
 /// The most replicas, up to three, with which a new stream can be created now.

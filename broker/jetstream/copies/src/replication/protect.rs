@@ -256,12 +256,9 @@ async fn create_standby(
     origin: &StreamConfig,
     awaits_growth: bool,
 ) -> Result<(), ApiError> {
-    let (level, servers) = replicator.host.nodes.meta().read(|meta| (meta.level(), meta.nodes().count()));
-    let replicas = if rule.replicas > 0 {
-        rule.replicas
-    } else {
-        replicas::of_standby(origin, awaits_growth, level, servers)
-    };
+    let servers = replicator.host.nodes.meta().read(|meta| meta.nodes().count());
+    let replicas =
+        if rule.replicas > 0 { rule.replicas } else { replicas::of_standby(origin, awaits_growth, servers) };
     let (name, standby) = (origin.name.as_str(), standby_config(origin, &rule.from, replicas));
     replicator.api.send::<IgnoredAny>(account, Endpoint::StreamCreate, name, &standby).await?;
     tracing::info!("created a standby of stream '{name}' of site {}", rule.from);

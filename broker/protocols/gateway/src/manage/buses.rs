@@ -15,7 +15,6 @@ use super::resource::{Named, Resource};
 use super::{Change, Request, check_transform, shown};
 use crate::access::Client;
 use crate::catalog::{BUSES, BusNode, LiveBus};
-use crate::gateway::Gateway;
 use crate::ingest::seal;
 use crate::problem::Problem;
 use crate::trigger::consumer;
@@ -94,7 +93,7 @@ impl Resource for LiveBus {
                     owned_streams::follow_replicas(gateway, &own, name, &bus, events, count.get().into())
                         .await?;
                 }
-                provide_stream(gateway, client, name, &bus, existing, config).await?;
+                provide_stream(client, name, &bus, existing, config).await?;
             }
         }
         if let Some(limits) = &bus.spec.attempts {
@@ -141,15 +140,13 @@ pub(super) fn require(client: &Client, operation: Endpoint, node: &BusNode) -> R
 
 /// Creates the bus's own stream, or adjusts the settings that the bus has. Others stay as an operator set them.
 async fn provide_stream(
-    gateway: &Gateway,
     client: &Client,
     name: &str,
     bus: &Bus,
     before: Option<&Arc<BusNode>>,
     existing: Option<StreamConfig>,
 ) -> Result<(), Problem> {
-    let replicas = gateway.jetstream.nodes.replicas_to_request();
-    let mut config = existing.clone().unwrap_or_else(|| bus_streams::events(name, bus, replicas));
+    let mut config = existing.clone().unwrap_or_else(|| bus_streams::events(name, bus, 0));
     bus_streams::adjust(&mut config, bus, before.map(|node| &node.bus.value.rules));
     let change = match existing {
         Some(existing) if existing == config => return Ok(()),

@@ -85,7 +85,7 @@ pub(super) async fn create(user: &User, name: &str, new: NewTopic) -> Result<Str
     if !new.is_dry_run {
         let mut request = topic_config::request(&config, &Metadata::new(), feature_level(user));
         if new.replicas.or(server.settings.load().default_replicas).is_none() {
-            request.num_replicas = server.jetstream.nodes.replicas_to_request();
+            request.num_replicas = 0;
         }
         user.call_until(&call::stream_create(&request), new.deadline).await?;
         report_unmet(user, name, &config, &StreamConfig::default());

@@ -62,11 +62,7 @@ pub(super) async fn find_or_create(user: &User) -> Result<GroupId, String> {
         }
         // Groups must outlast a server even if topics have one replica by default.
         let of_topics = server.default_replicas() as i32;
-        let config = groups_stream(if of_topics > REPLICAS_DEFAULT {
-            of_topics
-        } else {
-            server.jetstream.nodes.replicas_to_request()
-        });
+        let config = groups_stream(if of_topics > REPLICAS_DEFAULT { of_topics } else { 0 });
         if let Err(refusal) = user.call(&call::stream_create(&config)).await
             && !matches!(refusal.code, Code::TopicAlreadyExists | Code::RequestTimedOut)
         {
