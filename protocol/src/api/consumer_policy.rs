@@ -15,8 +15,6 @@ use crate::api::{AckPolicy, ApiError, ConsumerConfig, StreamConfig};
 pub const DEAD_LETTER: &str = consumer_extension::DEAD_LETTER;
 /// The key of a stream's default for it.
 pub const DEFAULT_DEAD_LETTER: &str = "levee.consumer.dead_letter";
-/// The keys of the defaults that need feature level 8.
-pub const LANE_DEFAULTS: [&str; 2] = ["levee.consumer.fair", "levee.consumer.priority"];
 /// The key of a consumer's delivery limit.
 pub(crate) const MAX_DELIVER: &str = consumer_extension::MAX_DELIVER;
 /// The start of the name of a trigger's consumer.

@@ -33,4 +33,4 @@ pub mod stream;
 pub mod testing;
 pub mod threshold;
 
-pub use old_rules::{takes_fewer_replicas, with_connector_mark};
+pub use old_rules::with_connector_mark;

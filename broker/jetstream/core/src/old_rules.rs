@@ -303,8 +303,7 @@ fn has_count_of_levee(meta: &MetaMachine, stream: &StreamAssignment) -> bool {
 }
 
 /// Whether a consumer may ask for fewer replicas than its stream has. It gets those of the stream anyway.
-#[must_use]
-pub fn takes_fewer_replicas(stream: &StreamConfig, level: FeatureLevel) -> bool {
+pub(crate) fn takes_fewer_replicas(stream: &StreamConfig, level: FeatureLevel) -> bool {
     level.allows_fewer_consumer_replicas() || stream.retention == RetentionPolicy::Limits
 }
 

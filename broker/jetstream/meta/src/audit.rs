@@ -11,7 +11,6 @@ use levee_cluster::calls::Call;
 use levee_cluster::rpc::{Json, Rpc};
 use levee_protocol::api::audit::{Actor, Change, Record, RecordKey};
 use levee_protocol::command::MetaCommand;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::AccountName;
 use levee_runtime::{nuid, tasks};
 use parking_lot::Mutex;
@@ -57,8 +56,8 @@ impl Rpc for AuditRpc {
 pub fn register_rpcs(server: &Arc<Server>) {
     server.nodes.peers().serve(AuditRpc, server, |server, Json(records)| async move {
         let meta = server.nodes.meta();
-        let is_supported = meta.read(MetaMachine::level) >= FeatureLevel::V8;
-        Json(is_supported && meta.propose(&MetaCommand::Audit { records }).await.is_ok())
+        let is_served = !meta.read(MetaMachine::is_level_pending);
+        Json(is_served && meta.propose(&MetaCommand::Audit { records }).await.is_ok())
     });
 }
 
@@ -79,10 +78,6 @@ pub fn record_later(server: &Arc<Server>, account: &AccountName, actor: Actor, c
     let key = RecordKey { time: server.clock().now(), id: nuid::generate(ID_CHARS) };
     let record = Record { key: key.clone(), account: account.to_string(), actor, change: change.bounded() };
     tracing::info!("audit: {record}");
-    // Servers of the previous release could not decode the entry.
-    if server.nodes.meta().read(|meta| meta.level() < FeatureLevel::V8 && !meta.is_level_pending()) {
-        return key;
-    }
     let mut pending = server.audit.state.lock();
     pending.records.insert(record);
     if !std::mem::replace(&mut pending.has_sender, true) {
@@ -141,7 +136,7 @@ async fn send(server: Weak<Server>, awaited: Arc<Notify>) {
 
 async fn commit(server: &Server, records: Vec<Record>) -> bool {
     let meta = server.nodes.meta();
-    let Some(leader) = meta.leader().filter(|_| meta.read(MetaMachine::level) >= FeatureLevel::V8) else {
+    let Some(leader) = meta.leader() else {
         return false;
     };
     matches!(server.nodes.peers().call(leader, AuditRpc, Json(records), CALL_TIMEOUT).await, Ok(Json(true)))

@@ -21,7 +21,6 @@ use levee_protocol::api::response::Done;
 use levee_protocol::api::site::IMPORT_SITE;
 use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::{ResourceChange, StreamAssignment};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::AccountName;
 use levee_protocol::record::Block;
 use levee_protocol::topic::PARTITIONS_MAX;
@@ -166,7 +165,6 @@ async fn replace(cx: &Context<'_>) -> ApiResult {
 }
 
 async fn merge(cx: &Context<'_>) -> ApiResult {
-    cx.jetstream.nodes.meta().read(|meta| meta.require_level("merging a backup", FeatureLevel::V8))?;
     let block = Block::parse(cx.body.to_vec().into()).ok();
     let block = block
         .filter(|block| (1..=MERGED_MAX).contains(&(block.count() as usize)))

@@ -7,7 +7,6 @@ use levee_meta::unavailable::{self, outcome_unknown};
 use levee_protocol::api::erasure::{Selection, StatusRequest};
 use levee_protocol::api::{ApiError, call};
 use levee_protocol::command::meta::StreamAssignment;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::AccountName;
 use levee_upkeep::erasure;
 use serde::de::DeserializeOwned;
@@ -62,7 +61,6 @@ fn body<T: DeserializeOwned>(cx: &Context<'_>) -> Result<T, ApiError> {
 /// A stream, or the partitions of one. There is at least one.
 fn streams(cx: &Context<'_>, account: &AccountName, name: &str) -> Result<Vec<StreamAssignment>, ApiError> {
     cx.jetstream.nodes.meta().read(|meta| {
-        meta.require_level("levee erase", FeatureLevel::V8)?;
         let mut streams = meta.streams_named(account, name);
         streams.retain(|stream| !stream.restoring);
         if streams.is_empty() { Err(ApiError::stream_not_found()) } else { Ok(streams) }

@@ -8,7 +8,6 @@ use levee_protocol::api::response::Done;
 use levee_protocol::api::{ApiError, PeerRequest, ServerPeerRequest, envelope};
 use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::{NodeRegistration, StreamAssignment};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::NodeId;
 use levee_replica::stream::members::peer_id;
 use levee_upkeep::recovery;
@@ -108,7 +107,6 @@ fn check_nothing_lost(cx: &Context<'_>, server: &NodeRegistration, alive: &[Node
 pub(super) async fn evacuate_server(cx: &Context<'_>) -> ApiResult {
     let (server, request) = requested_server(cx)?;
     let command = if request.undo {
-        cx.jetstream.nodes.meta().read(|meta| meta.require_level("undoing a drain", FeatureLevel::V8))?;
         MetaCommand::UndoDrain { node: server.id }
     } else {
         let (now, alive) = (cx.jetstream.server.clock().now(), cx.jetstream.nodes.reachable());

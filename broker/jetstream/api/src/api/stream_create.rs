@@ -7,7 +7,6 @@ use levee_copies::tiering;
 use levee_meta::advisory;
 use levee_meta::quota::Quota;
 use levee_protocol::api::advisory::Action;
-use levee_protocol::api::consumer_policy::{LANE_DEFAULTS, new_defaults};
 use levee_protocol::api::consumer_span::MISSING_KEY;
 use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::leader_tags::LeaderTags;
@@ -18,7 +17,6 @@ use levee_protocol::api::{
 };
 use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::StreamAssignment;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, NodeId, StreamName};
 use levee_protocol::{subject, topic};
 use levee_replica::stream::remote_info;
@@ -100,11 +98,6 @@ fn check_new_keys(cx: &Context<'_>, config: &StreamConfig) -> Result<(), ApiErro
     let confirms = config.metadata.get(confirmation::KEY).filter(|_| config.standby_of().is_none());
     if confirms.is_some() && confirms != old.as_ref().and_then(|old| old.metadata.get(confirmation::KEY)) {
         confirmation::check(config)?;
-    }
-    if let Some((key, _)) =
-        new_defaults(config, old.as_ref()).find(|(key, _)| LANE_DEFAULTS.contains(&key.as_str()))
-    {
-        cx.jetstream.nodes.meta().read(|meta| meta.require_level(key, FeatureLevel::V8))?;
     }
     if let Some(warning) = stream_metadata::check_new_keys(config, old.as_ref())? {
         tracing::warn!("stream '{} > {}': {warning}", cx.account, config.name);

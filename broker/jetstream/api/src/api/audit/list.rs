@@ -7,7 +7,6 @@ use levee_meta::resources;
 use levee_protocol::api::audit::{AuditPage, AuditRequest, PAGE_RECORDS_MAX, Record};
 use levee_protocol::api::endpoints::{Endpoint, Request};
 use levee_protocol::api::{ApiError, envelope};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::permission::Permissions;
 use levee_router::ClientInfo;
 
@@ -55,11 +54,10 @@ async fn page(jetstream: &JetStream, from: &ClientInfo, request: Request<'_>, bo
                 && from.permissions.as_deref().is_none_or(|permissions| covers(permissions, record)))
     };
     let mut records: Vec<Record> = jetstream.nodes.meta().read(|meta| {
-        meta.require_level("the audit log", FeatureLevel::V8)?;
         let found =
             meta.audit_records().iter().rev().filter(|record| query.selects(record) && is_visible(record));
-        Ok::<_, ApiError>(found.take(limit + 1).cloned().collect())
-    })?;
+        found.take(limit + 1).cloned().collect()
+    });
     let has_more = records.len() > limit;
     records.truncate(limit);
     Ok(request.endpoint.success(&AuditPage {

@@ -5,7 +5,6 @@
 use std::time::Duration;
 
 use levee_broker_core::meta::protected::ProtectedName;
-use levee_broker_core::takes_fewer_replicas;
 use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::site::{InfoRequest, Replication, SYNC_SITE_KEY};
 use levee_protocol::api::stream_check::REPLICAS_MAX;
@@ -151,12 +150,11 @@ pub(in crate::api) fn fit_consumer(
         return;
     }
     let (stream, has) = (&assignment.config, assignment.config.num_replicas);
-    let fits = asked == has || (asked < has && takes_fewer_replicas(stream, assignment.level));
     let was_dropped = request.action == ConsumerCreateAction::Create
         && led
             .replica
             .read(|machine, _| machine.consumer(name).is_some_and(|it| it.config().num_replicas == 0));
-    if fits && !was_dropped {
+    if asked <= has && !was_dropped {
         return;
     }
     let state = led.replica.read(|machine, _| machine.replication(&InfoRequest::default()));
