@@ -8,10 +8,8 @@ mod transfer;
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result, ensure};
-use levee_broker_core::with_connector_mark;
 use levee_protocol::api::site::{DIVERGED_FROM_KEY, Replication, Role, diverged_name};
 use levee_protocol::api::{RetentionPolicy, StreamInfo, call};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::topic::PartitionName;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -166,8 +164,7 @@ impl<'a> Plan<'a> {
             anyhow::bail!("it takes no writes here; run this command in {}", stream.site);
         }
         let target = here.api.call(call::stream_info(name)).await?;
-        let level = here.status.feature_level.unwrap_or(FeatureLevel::FLOOR);
-        rules::check_stream(&with_connector_mark(&target.config, level))?;
+        rules::check_stream(&target.config)?;
         for Diverged { site, info, former, .. } in &sources {
             let is_seed =
                 site.streams.get(*former).is_some_and(|stream| stream.seeding || !stream.error.is_empty());

@@ -32,5 +32,3 @@ pub mod stream;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod threshold;
-
-pub use old_rules::with_connector_mark;

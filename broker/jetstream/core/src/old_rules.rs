@@ -308,8 +308,7 @@ pub(crate) fn takes_fewer_replicas(stream: &StreamConfig, level: FeatureLevel) -
 }
 
 /// The configuration with the mark of the connectors' bucket exactly if this level takes the stream for one.
-#[must_use]
-pub fn with_connector_mark(config: &StreamConfig, level: FeatureLevel) -> Cow<'_, StreamConfig> {
+pub(crate) fn with_connector_mark(config: &StreamConfig, level: FeatureLevel) -> Cow<'_, StreamConfig> {
     let (mut config, is_described) = (Cow::Borrowed(config), config.description == CONNECTORS_DESCRIPTION);
     if !level.marks_connector_buckets() && config.is_connector_bucket() != is_described {
         config.to_mut().set_connector_bucket(is_described);

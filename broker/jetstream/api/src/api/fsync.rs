@@ -2,10 +2,6 @@
 //!
 //! The default is written into a new stream's metadata, because replicas must agree on it whatever their configuration files say.
 
-use std::borrow::Cow;
-
-use levee_broker_core::meta::MetaMachine;
-use levee_broker_core::with_connector_mark;
 use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::fsync::{self, BACKGROUND, KEY};
 use levee_protocol::api::{ApiError, StreamConfig, StreamInfo};
@@ -19,7 +15,7 @@ use crate::api::stream_info::LIST_TIMEOUT;
 /// its stream again, also after the operator has withdrawn the default.
 pub(super) fn add_default(cx: &Context<'_>, config: &mut StreamConfig) {
     let is_default = cx.jetstream.server.fsync_policy().defaults_to_background(cx.account)
-        && fsync::allows_background(&marked(cx, config));
+        && fsync::allows_background(config);
     let value =
         cx.jetstream.nodes.meta().read(|meta| match meta.whole_config(cx.account, cx.request.stream) {
             None => is_default.then(|| BACKGROUND.to_owned()),
@@ -41,7 +37,7 @@ pub(super) fn check(cx: &Context<'_>, config: &mut StreamConfig) -> Result<(), A
     if old.as_ref().is_some_and(|old| old.standby_of().is_some()) {
         drop_if_forbidden(cx, config);
     }
-    fsync::check(&marked(cx, config), old.as_ref().map(|old| marked(cx, old)).as_deref())?;
+    fsync::check(config, old.as_ref())?;
     let is_changed = config.metadata.get(KEY) != old.as_ref().and_then(|old| old.metadata.get(KEY));
     if is_changed && is_forbidden(cx, config) {
         return Err(ApiError::stream_invalid_config(format_args!(
@@ -63,11 +59,6 @@ pub(super) fn drop_if_forbidden(cx: &Context<'_>, config: &mut StreamConfig) {
             "stream '{account} > {stream}' loses {KEY}={BACKGROUND}, which `levee.require_fsync` forbids here"
         );
     }
-}
-
-/// The configuration as the cluster's level understands it.
-fn marked<'a>(cx: &Context<'_>, config: &'a StreamConfig) -> Cow<'a, StreamConfig> {
-    with_connector_mark(config, cx.jetstream.nodes.meta().read(MetaMachine::level))
 }
 
 fn is_forbidden(cx: &Context<'_>, config: &StreamConfig) -> bool {

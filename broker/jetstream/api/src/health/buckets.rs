@@ -1,6 +1,5 @@
 //! Buckets whose name a connected cluster has too. A new one is refused, and one that exists is reported.
 
-use levee_protocol::api::bucket::CONNECTORS_DESCRIPTION;
 use levee_protocol::api::{ApiError, StreamConfig};
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::AccountName;
@@ -33,11 +32,8 @@ pub(super) fn problem(jetstream: &JetStream, stream: &StreamAssignment) -> Optio
 
 /// The other cluster that has such a bucket.
 fn namesake(jetstream: &JetStream, account: &AccountName, config: &StreamConfig) -> Option<String> {
-    // Each cluster has connectors of its own. Below feature level 8, their bucket has only the description.
-    if config.bucket_kind().is_none()
-        || config.is_connector_bucket()
-        || config.description == CONNECTORS_DESCRIPTION
-    {
+    // Each cluster has connectors of its own.
+    if config.bucket_kind().is_none() || config.is_connector_bucket() {
         return None;
     }
     jetstream.server.router().cluster_with_bucket(account, config.whole_name())
