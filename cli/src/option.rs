@@ -249,7 +249,6 @@ async fn change(
     if keeps(&request) {
         // The server adds the other options, so a concurrent change of one of them is not undone.
         request.retain(|key, _| !key.starts_with(PREFIX) || key == KEEP_KEY || changes.contains_key(key));
-        kept_options::ask_to_merge(&mut request);
     } else {
         kept_options::remove_empty(&mut request);
         kept_options::name_removals(&mut request, &stored);

@@ -37,19 +37,11 @@ pub fn remove_empty(requested: &mut Metadata) {
 
 /// The reverse of [`merge`]: turns the metadata that a client wants stored into its request.
 pub fn name_removals(wanted: &mut Metadata, stored: &Metadata) {
-    let (keeps_all, count) = (keeps(wanted), wanted.len());
+    let keeps_all = keeps(wanted);
     // A server whose default is `background` keeps that option in any case.
     for key in options_of(stored).into_keys().filter(|key| keeps_all || key == fsync::KEY) {
         wanted.entry(key).or_default();
     }
-    if wanted.len() > count {
-        ask_to_merge(wanted);
-    }
-}
-
-/// Has a server of 0.7.0 merge the request too. It does so for an empty `levee.keep_options`, which no server stores.
-pub fn ask_to_merge(request: &mut Metadata) {
-    request.entry(KEEP_KEY.to_owned()).or_default();
 }
 
 #[cfg(test)]

@@ -7,7 +7,6 @@ pub(crate) use levee_kafka_wire::configs::{describe, of_stream};
 use levee_protocol::api::StreamConfig;
 use levee_protocol::api::kept_options::{self, Metadata};
 use levee_protocol::api::options::{KEEP_KEY, PREFIX};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::time::Nanos;
 pub(crate) use levee_protocol::topic::configs::{Kind, items};
 use levee_protocol::topic::{self, CONFIG_PREFIX, KEY_RULE_KEY, PARTITIONS_KEY};
@@ -85,12 +84,8 @@ fn apply(stream: &mut StreamConfig, configs: &Configs) -> Result<(), String> {
 }
 
 /// The request that gives a stream this configuration.
-pub(crate) fn request(stream: &StreamConfig, stored: &Metadata, level: FeatureLevel) -> StreamConfig {
+pub(crate) fn request(stream: &StreamConfig, stored: &Metadata) -> StreamConfig {
     let mut metadata = stream.metadata.clone();
-    if level < FeatureLevel::V8 {
-        // A server of 0.7.0 may still lead, and without this key it drops the configs at a NATS client's update.
-        metadata.entry(KEEP_KEY.to_owned()).or_insert_with(|| "true".to_owned());
-    }
     for (key, value) in &mut metadata {
         // An empty list is a valid config, but an empty value would remove its key. Readers trim the space.
         if key.starts_with(CONFIG_PREFIX) && value.is_empty() {
@@ -101,7 +96,6 @@ pub(crate) fn request(stream: &StreamConfig, stored: &Metadata, level: FeatureLe
     if kept_options::keeps(&metadata) {
         // This server's copy of the other options may be stale, so the meta leader adds them.
         metadata.retain(|key, _| !key.starts_with(PREFIX) || key == KEEP_KEY || topic::is_key(key));
-        kept_options::ask_to_merge(&mut metadata);
     }
     StreamConfig { metadata, ..stream.clone() }
 }
@@ -130,15 +124,6 @@ mod tests {
 
             assert_eq!((stream.max_age, stream.max_bytes), expected, "{set:?}");
             assert_eq!(of_stream(&stream), set);
-        }
-    }
-
-    #[test]
-    fn a_topic_asks_to_keep_its_options_while_the_cluster_can_roll_back() {
-        let topic = new_stream("t", 1, 1, &configs(&[])).unwrap();
-
-        for (level, expected) in [(FeatureLevel(7), "true"), (FeatureLevel::V8, "")] {
-            assert_eq!(request(&topic, &Metadata::new(), level).metadata[KEEP_KEY], expected);
         }
     }
 

@@ -15,7 +15,6 @@ use kafka_protocol::messages::{
 use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::kept_options::Metadata;
 use levee_protocol::api::{StreamConfig, call};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::topic::{PARTITIONS_KEY, PARTITIONS_MAX, in_effect};
 use levee_runtime::clock;
 use tokio::time::Instant;
@@ -83,7 +82,7 @@ pub(super) async fn create(user: &User, name: &str, new: NewTopic) -> Result<Str
     let config = topic_config::new_stream(&stream, partitions, replicas as i32, &new.configs)
         .map_err(configs::invalid)?;
     if !new.is_dry_run {
-        let mut request = topic_config::request(&config, &Metadata::new(), feature_level(user));
+        let mut request = topic_config::request(&config, &Metadata::new());
         if new.replicas.or(server.settings.load().default_replicas).is_none() {
             request.num_replicas = 0;
         }
@@ -254,7 +253,7 @@ pub(super) async fn update(
     change(&mut config)?;
     levee_protocol::topic::check(&config).map_err(|error| configs::invalid(error.description))?;
     if !is_dry_run {
-        let request = topic_config::request(&config, &stored.metadata, feature_level(user));
+        let request = topic_config::request(&config, &stored.metadata);
         user.call_until(&call::stream_update(&request), deadline).await?;
         report_unmet(user, topic, &config, &stored);
     }
@@ -275,8 +274,4 @@ fn report_unmet(user: &User, topic: &str, config: &StreamConfig, before: &Stream
              refused: raise max_payload"
         );
     }
-}
-
-fn feature_level(user: &User) -> FeatureLevel {
-    user.server.jetstream.nodes.meta().read(|meta| meta.level())
 }
