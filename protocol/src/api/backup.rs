@@ -98,8 +98,6 @@ pub struct Contents {
     pub streams: Vec<String>,
     /// How many resources of the event gateway it has.
     pub resources: usize,
-    /// Whether the cluster serves `REPLACE`. Feature level 4.
-    pub can_replace: bool,
     /// Whether all servers know the gap that a restore leaves. Feature level 7.
     pub can_leave_gap: bool,
 }
@@ -157,10 +155,10 @@ pub struct ReadRequest {
     /// For page 0: what the reader has.
     #[prost(message, optional, tag = "4")]
     pub base: Option<Base>,
-    /// Whether the reader stores [`CutHead::uncommitted`]. Otherwise it gets no cut that has such messages.
+    /// Always set. Without it, a server of 0.8.0 sends no cut that has [`CutHead::uncommitted`].
     #[prost(bool, tag = "5")]
     pub takes_uncommitted: bool,
-    /// Likewise for [`CutHead::sweeps`].
+    /// Whether the reader stores [`CutHead::sweeps`]. A server refuses one that does not.
     #[prost(bool, tag = "6")]
     pub takes_sweeps: bool,
 }

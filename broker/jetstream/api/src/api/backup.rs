@@ -129,7 +129,6 @@ async fn contents(cx: &Context<'_>) -> ApiResult {
             domain: cx.jetstream.nodes.domain().to_owned(),
             streams: streams.map(|stream| stream.config.name.clone()).collect(),
             resources: meta.resources_to_back_up(cx.account).count(),
-            can_replace: true,
             can_leave_gap: true,
         }
     });

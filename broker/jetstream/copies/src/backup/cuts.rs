@@ -12,7 +12,6 @@ use levee_broker_core::threshold::Threshold;
 use levee_meta::unavailable;
 use levee_protocol::api::backup::{Base, Messages, Page, ReadRequest};
 use levee_protocol::api::{ApiError, StreamState};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{GroupId, Seq};
 use levee_protocol::record::{BlockBuilder, RecordFlags, RecordRef};
 use levee_protocol::time::Timestamp;
@@ -66,6 +65,10 @@ pub async fn read(transfers: &Transfers, replica: Arc<Replica>, request: ReadReq
 }
 
 async fn begin(transfers: &Transfers, replica: Arc<Replica>, request: &ReadRequest) -> Result<(), ApiError> {
+    // An older command would store a backup that brings purged messages back.
+    if !request.takes_sweeps {
+        return Err(ApiError::backup_cut_ended("this server needs `levee backup` of release 0.8.0 or later"));
+    }
     let _ = timeout(SWEEP_TIMEOUT, replica.sweep_until(|machine| !machine.is_sweeping())).await;
     let permit = transfers.acquire_snapshot_permit(&replica.assignment().account);
     let permit = permit.map_err(|error| ApiError::backup_cut_ended(error.description))?;
@@ -76,11 +79,10 @@ async fn begin(transfers: &Transfers, replica: Arc<Replica>, request: &ReadReque
         .await
         .map_err(|error| unavailable::because("confirming a leader for a backup", error))?;
     let (stream, base) = (Arc::clone(&replica), request.base.clone());
-    let ReadRequest { takes_uncommitted, takes_sweeps, .. } = *request;
     let begun = tasks::offload(move || -> Result<_, ApiError> {
         let after = |base: Option<&Base>| {
             stream.try_read_messages(|machine, view| -> Result<_, ReadFailed> {
-                if let Err(refusal) = check(machine, takes_uncommitted, takes_sweeps) {
+                if let Err(refusal) = check(machine) {
                     return Ok(Err(refusal));
                 }
                 let (draft, state) = (machine.backup_draft(base, view)?, machine.state());
@@ -115,20 +117,12 @@ async fn begin(transfers: &Transfers, replica: Arc<Replica>, request: &ReadReque
 }
 
 /// Why the stream's present state would not be restored correctly.
-fn check(machine: &StreamMachine, takes_uncommitted: bool, takes_sweeps: bool) -> Result<(), ApiError> {
+fn check(machine: &StreamMachine) -> Result<(), ApiError> {
     // A new stream has a leader a moment before it has a configuration.
     machine.config().ok_or_else(ApiError::not_available)?;
     standby::check_whole(machine)?;
-    // Until the upgrade is finalized, the command of 0.7.0 may restore the backup, and would bring the purged messages back.
-    let carries_sweeps = takes_sweeps && machine.level() >= FeatureLevel::V8;
-    let has_sweeps = machine.is_sweeping() || !machine.sweeps().is_empty();
-    if machine.is_releasing() || (has_sweeps && !carries_sweeps) {
+    if machine.is_releasing() {
         return Err(snapshot::sweeping());
-    }
-    if !takes_uncommitted && !machine.site().uncommitted().is_empty() {
-        return Err(ApiError::backup_cut_ended(
-            "the stream has open transactions, which need a later release of `levee backup`",
-        ));
     }
     Ok(())
 }
