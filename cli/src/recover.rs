@@ -57,13 +57,11 @@ impl Recover {
     async fn recover(&self) -> anyhow::Result<()> {
         let client = self.connection.client("levee recover").await?;
         let mut plan = client.call(call::recover_plan()).await?;
-        // A server of 0.7.0 would refuse the key.
-        let no_gap = self.no_gap && plan.leaves_gaps;
-        plan.leaves_gaps &= !no_gap;
+        plan.leaves_gaps &= !self.no_gap;
         progress::show_plan(&report::plan(&plan), self.json, !self.yes && !self.dry_run);
         if !self.dry_run {
             progress::confirm("Recover the cluster? This can't be undone.", self.yes)?;
-            let request = RecoveryRequest { servers: plan.servers.clone(), no_gap };
+            let request = RecoveryRequest { servers: plan.servers.clone(), no_gap: self.no_gap };
             let status = client.call(call::recover_start(&request)).await?;
             self.follow(&client, status).await?;
         }

@@ -46,7 +46,7 @@ pub struct RecoveryPlan {
     pub resumes: bool,
     /// Whether it also raises the feature level to the oldest that is served.
     pub finalizes_upgrade: bool,
-    /// Whether the recoverable streams continue after a gap, unless the request says otherwise. Feature level 8.
+    /// Whether the recoverable streams continue after a gap, unless the request says otherwise.
     pub leaves_gaps: bool,
     /// What is at risk besides the streams' latest messages, in sentences. The list is cut short when there are many.
     #[serde(skip_serializing_if = "Vec::is_empty")]

@@ -81,7 +81,7 @@ impl Survivors {
             servers: self.servers(meta),
             resumes: self.0.values().any(|survey| survey.is_unfinished),
             finalizes_upgrade: meta.level < FeatureLevel::FLOOR,
-            leaves_gaps: meta.level >= FeatureLevel::V8,
+            leaves_gaps: true,
             risks: risks::list(self, meta),
             suspends_tier_deletions: self.0.values().any(|survey| survey.has_tier),
             ..RecoveryPlan::default()

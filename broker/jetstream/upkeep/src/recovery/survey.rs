@@ -50,8 +50,6 @@ pub(super) struct Survey {
     /// Streams that it stores and has not opened.
     pub(super) unopened: usize,
     pub(super) has_tier: bool,
-    /// Always set. A coordinator of 0.7.0 refuses a survivor without it.
-    pub(super) checks_tier_ownership: bool,
 }
 
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
@@ -143,7 +141,6 @@ fn survey(recovery: &Recovery) -> Result<Survey, Error> {
         is_unfinished: fence::is_unfinished(&recovery.host.server)?,
         is_starting: recovery.started.elapsed() < OPENING_TIME,
         has_tier: recovery.host.server.tier().is_some(),
-        checks_tier_ownership: true,
         ..Survey::default()
     };
     if let Some(meta) = groups.group(GroupId::META) {
