@@ -57,7 +57,7 @@ pub enum Call {
     LostMessages = 60,
     /// Removes such messages.
     SkipLost = 61,
-    /// What an erasure would do in a stream that the peer leads. Builds with feature level 8 answer this and the next two.
+    /// What an erasure would do in a stream that the peer leads.
     EraseSurvey = 62,
     /// Starts that erasure.
     EraseStart = 63,
@@ -87,7 +87,7 @@ pub enum Call {
     Resources = 80,
     /// The state of a trigger, from the event gateway of its stream's leader.
     TriggerStatus = 81,
-    /// Answered when the peer applies the current rules of all buses. Builds with feature level 8 answer it.
+    /// Answered when the peer applies the current rules of all buses.
     BusRules = 84,
     /// Account JWTs that the caller has accepted.
     PushAccounts = 140,
@@ -122,7 +122,7 @@ pub enum Call {
     PassPulls = 186,
     /// What an account's clients were waiting for when the peer's site sent them away.
     WaitingReaders = 187,
-    /// The peer's `auto_finalize`, and what it plans as the meta leader. Builds with feature level 8 answer it.
+    /// The peer's `auto_finalize`, and what it plans as the meta leader.
     AutoFinalize = 188,
     /// To the meta leader: commits records of the audit log. Feature level 8.
     Audit = 220,

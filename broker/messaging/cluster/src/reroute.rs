@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::NodeId;
 use levee_router::peer_frames::Hop;
 use levee_router::stage::{Stage, Staged};
@@ -13,23 +12,22 @@ use levee_runtime::rng::Rng;
 use crate::Peers;
 
 /// The nodes that had no taker for a message. Each hop adds one, so the message cannot circle.
-pub(crate) struct Passed<'a> {
-    peers: &'a Peers,
+pub(crate) struct Passed {
     /// As in [`Hop::Passed`].
     nodes: Vec<u8>,
 }
 
-impl<'a> Passed<'a> {
+impl Passed {
     /// Those of a message from the peer `from`, and this node. `None` if it may go no further.
     #[cold]
-    pub(crate) fn after(hop: Hop<'_>, from: NodeId, peers: &'a Peers) -> Option<Self> {
+    pub(crate) fn after(hop: Hop<'_>, from: NodeId, peers: &Peers) -> Option<Self> {
         let earlier = match hop {
             Hop::First => from.0.to_le_bytes().to_vec(),
             Hop::Returnable => Vec::new(),
             Hop::Passed(nodes) => nodes.to_vec(),
             Hop::Last => return None,
         };
-        Some(Self { peers, nodes: [&earlier[..], &peers.node.0.to_le_bytes()].concat() })
+        Some(Self { nodes: [&earlier[..], &peers.node.0.to_le_bytes()].concat() })
     }
 
     /// Stages the message for one of the other nodes that have members of `queue`.
@@ -45,13 +43,14 @@ impl<'a> Passed<'a> {
                 links.push(Arc::clone(&remote.link));
             }
         });
-        // A server of 0.7.0 cannot send it further, so it is the last choice.
-        let (newer, older): (Vec<_>, Vec<_>) =
-            links.into_iter().partition(|link| self.peers.supports(link.node(), FeatureLevel::V8));
-        let (links, hop) =
-            if newer.is_empty() { (older, Hop::Last) } else { (newer, Hop::Passed(&self.nodes)) };
         if !links.is_empty() {
-            stage.reroute(&links[Rng::new().below(links.len())], &table.name, staged, queue, hop);
+            stage.reroute(
+                &links[Rng::new().below(links.len())],
+                &table.name,
+                staged,
+                queue,
+                Hop::Passed(&self.nodes),
+            );
         }
     }
 

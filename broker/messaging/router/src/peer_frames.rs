@@ -18,7 +18,7 @@
 //! An origin names the cluster behind a leaf link.
 //!
 //! Numbers are little endian. Kinds are pinned: never renumber, add at the end. [`FORMAT`] stays as it is, because
-//! 0.7.0 refuses any other. A new record goes only to peers that support its feature level, and a new apply rule
+//! the previous release refuses any other. A new record goes only to peers that support its feature level, and a new apply rule
 //! depends on the level in the log.
 
 use levee_protocol::ids::AccountName;
@@ -73,7 +73,7 @@ pub enum Hop<'a> {
     First,
     /// To any node, because the sender has members of its own.
     Returnable,
-    /// To any node but these, which had no taker either. Their ids take eight bytes each. It needs feature level 8.
+    /// To any node but these, which had no taker either. Their ids take eight bytes each.
     Passed(&'a [u8]),
     /// Nowhere.
     Last,

@@ -24,8 +24,6 @@ struct Client {
     remote: Option<SocketAddr>,
     is_websocket: bool,
     user: String,
-    /// Servers of 0.7.0 do not send it, and let all their clients operate a cluster without accounts.
-    #[serde(default)]
     is_restricted: bool,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_own_work: bool,

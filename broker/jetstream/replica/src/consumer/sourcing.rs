@@ -23,8 +23,7 @@ const START_KEY: &str = "_levee.reader.start";
 pub struct Extent {
     /// The last sequence that it has restored from an archive, or 0.
     pub restored_to: u64,
-    /// See [`server::began_at`]. 0.7.0 does not show it.
-    #[serde(default)]
+    /// See [`server::began_at`].
     pub began_at: u64,
     /// Its first sequence.
     pub first_seq: u64,

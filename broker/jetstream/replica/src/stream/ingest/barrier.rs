@@ -120,8 +120,8 @@ pub fn on_request(host: &Arc<StreamHost>, node: NodeId, mut frame: Bytes) {
     }
     let (token, group) = (frame.get_u64_le(), GroupId(frame.get_u64_le()));
     let Some(LeaderHandle { leader, .. }) = host.local_leader(group) else { return };
-    // A server of 0.7.0 names no copies.
-    let barrier_passed = leader.ingest.barrier_for_copies(serde_json::from_slice(&frame).unwrap_or_default());
+    let Ok(copies) = serde_json::from_slice(&frame) else { return };
+    let barrier_passed = leader.ingest.barrier_for_copies(copies);
     let host = Arc::downgrade(host);
     tasks::spawn("reply to a publish barrier", async move {
         let reply = match barrier_passed.await {
