@@ -7,21 +7,18 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::FutureExt as _;
-use futures::future::{BoxFuture, OptionFuture, join_all};
+use futures::future::{BoxFuture, OptionFuture};
 use levee_events::codec::stored;
 use levee_jetstream::SinkWrapper;
 use levee_protocol::api::{ApiError, PubAck};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::AccountName;
 use levee_protocol::time::Timestamp;
 use levee_protocol::wire::headers::HeaderBuilder;
-use levee_replica::stream::content::{Candidate, Rewrite, Verdict};
+use levee_replica::stream::content::Candidate;
 use levee_reports::problemz::{self, Affected, Kind, kinds};
 use levee_router::{ClientInfo, Inbound, InboundItem, MessageRef, Sink, SinkId};
 use levee_runtime::{clock, tasks};
-use serde_json::json;
 
 use super::rules::BusRules;
 use super::store::MESSAGE_ID;
@@ -31,8 +28,6 @@ use crate::catalog::{BusNode, Snapshot};
 const HEADER_START: &[u8] = b"NATS/1.0\r\nNmqtt-Pub:";
 /// The start of the reply subjects on which an MQTT connection waits for a stream.
 const CONFIRMATION_INBOX: &[u8] = b"$MQTT.inbox.";
-/// Messages that are transformed at a time. Each may grow to `max_payload`.
-const CHUNK_MESSAGES: usize = 64;
 
 const UNCONFIRMED: Kind = kinds::warning("mqtt_unconfirmed", "LeveeMqttUnconfirmed");
 /// How long a bus is listed after such a message.
@@ -119,78 +114,42 @@ impl Intake {
         }
         let buses = self.buses();
         self.note_unconfirmed(&buses, &from, &batch);
-        for items in batch.items.chunks(CHUNK_MESSAGES) {
-            let outcomes = join_all(items.iter().map(|item| self.convert(&buses, &batch, item))).await;
-            let (mut chunk, mut admitted) = (Vec::new(), Vec::new());
-            for (item, outcome) in items.iter().zip(outcomes) {
-                let (subject, reply) = (batch.subject(item), batch.reply(item));
-                match outcome {
-                    Ok(Some((header, payload))) => {
-                        let message = MessageRef { subject, reply, header: &header, payload: &payload };
-                        admitted.push(InboundItem::append(&mut chunk, message));
-                    }
-                    Ok(None) => {
-                        self.respond(reply, json!({"stream": self.stream, "seq": 0}).to_string().as_bytes())
-                    }
-                    Err(error) => self.reject(reply, &error),
-                }
-            }
-            if !admitted.is_empty() {
-                OptionFuture::from(self.sink.accept(&from, Inbound { chunk: chunk.into(), items: admitted }))
-                    .await;
-            }
+        let (mut chunk, mut items) = (Vec::new(), Vec::with_capacity(batch.items.len()));
+        for item in &batch.items {
+            let (subject, reply) = (batch.subject(item), batch.reply(item));
+            let Candidate { header, payload, .. } =
+                with_message_id(&buses, Candidate::of(&batch, item, None));
+            let message = MessageRef { subject, reply, header: &header, payload: &payload };
+            items.push(InboundItem::append(&mut chunk, message));
         }
-    }
-
-    /// The header block and the payload to store. `None` if a transform drops the message.
-    async fn convert(
-        &self,
-        buses: &Buses,
-        batch: &Inbound,
-        item: &InboundItem,
-    ) -> Result<Option<(Bytes, Bytes)>, ApiError> {
-        let mut sent = Candidate::of(batch, item, None);
-        let is_bound = buses
-            .iter()
-            .any(|node| node.bus.value.rules.spec.bindings && node.bus.value.has_subject(&sent.subject));
-        if !is_bound || !sent.header.starts_with(HEADER_START) {
-            return Ok(Some((sent.header, sent.payload)));
-        }
-        let (header, payload) = (&sent.header[..], &sent.payload);
-        let message =
-            stored::Message { stream: "", seq: 0, time: Timestamp::ZERO, subject: "", header, payload };
-        // As over HTTP, the id is of the event as it was sent.
-        if let Some(event) = message.decode_by_bindings() {
-            let mut header = HeaderBuilder::from_block(header);
-            header.set(MESSAGE_ID, stored::message_id(&event));
-            sent.header = header.finish().into();
-        }
-        // A leader of 0.7.0 applies no rules, and relies on this server for the transform.
-        let may_have_old_leader = self.rules.server.nodes.meta().read(|meta| meta.level() < FeatureLevel::V8);
-        let verdict = if may_have_old_leader {
-            self.rules.verdict(&self.account, buses, &sent, Rewrite::Allowed).await
-        } else {
-            Verdict::Unchanged
-        };
-        match verdict {
-            Verdict::Unchanged => Ok(Some((sent.header, sent.payload))),
-            Verdict::Changed { header, payload } => Ok(Some((header, payload))),
-            Verdict::Dropped => Ok(None),
-            Verdict::Refused(error) => Err(error),
-        }
+        OptionFuture::from(self.sink.accept(&from, Inbound { chunk: chunk.into(), items })).await;
     }
 
     fn reject(&self, reply: &[u8], error: &ApiError) {
-        let mut response = Vec::new();
-        PubAck::encode_rejection(&self.stream, error, &mut response);
-        self.respond(reply, &response);
-    }
-
-    fn respond(&self, reply: &[u8], response: &[u8]) {
         if !reply.is_empty() {
-            self.rules.server.router().batch().answer(&self.account, reply, response);
+            let mut response = Vec::new();
+            PubAck::encode_rejection(&self.stream, error, &mut response);
+            self.rules.server.router().batch().answer(&self.account, reply, &response);
         }
     }
+}
+
+/// Gives an MQTT message the id of its event, if it is for a bus with bindings. As over HTTP, the id is of the event as it was sent.
+fn with_message_id(buses: &Buses, mut sent: Candidate) -> Candidate {
+    let is_bound = buses
+        .iter()
+        .any(|node| node.bus.value.rules.spec.bindings && node.bus.value.has_subject(&sent.subject));
+    if !is_bound || !sent.header.starts_with(HEADER_START) {
+        return sent;
+    }
+    let (header, payload) = (&sent.header[..], &sent.payload);
+    let message = stored::Message { stream: "", seq: 0, time: Timestamp::ZERO, subject: "", header, payload };
+    if let Some(event) = message.decode_by_bindings() {
+        let mut header = HeaderBuilder::from_block(header);
+        header.set(MESSAGE_ID, stored::message_id(&event));
+        sent.header = header.finish().into();
+    }
+    sent
 }
 
 /// The buses that get messages which their devices take for stored in any case.

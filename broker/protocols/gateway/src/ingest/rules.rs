@@ -73,7 +73,7 @@ impl BusRules {
     }
 
     /// Passes a message through each of these buses that has rules for its subject.
-    pub(super) async fn verdict(
+    async fn verdict(
         &self,
         account: &AccountName,
         buses: &[Arc<BusNode>],

@@ -9,7 +9,6 @@ use levee_cluster::calls::Call;
 use levee_cluster::rpc::Rpc;
 use levee_jetstream::JetStream;
 use levee_meta::resources;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, NodeId, StreamName};
 
 use crate::problem::Problem;
@@ -20,17 +19,14 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 /// that other servers have admitted by earlier rules.
 pub(super) async fn rules(jetstream: &JetStream, account: &AccountName, stream: &str) -> Result<(), Problem> {
     let nodes = &jetstream.nodes;
-    let mut servers = nodes.alive();
-    servers.retain(|node| nodes.peers().supports(*node, FeatureLevel::V8));
+    let servers = nodes.alive();
     let calls: Vec<_> =
         servers.iter().map(|node| nodes.peers().call(*node, BusRulesRpc, (), TIMEOUT)).collect();
     let responses = join_all(calls).await;
     let has_confirmed = |leader: NodeId| {
         servers.iter().zip(&responses).any(|(node, response)| *node == leader && matches!(response, Ok(true)))
     };
-    let is_behind =
-        |leader: &NodeId| nodes.peers().supports(*leader, FeatureLevel::V8) && !has_confirmed(*leader);
-    leaders(jetstream, account, stream).into_iter().find(is_behind).map_or(Ok(()), |leader| {
+    leaders(jetstream, account, stream).into_iter().find(|leader| !has_confirmed(*leader)).map_or(Ok(()), |leader| {
         Err(Problem::unavailable(format_args!(
             "the change is stored, but server {}, which leads the stream {stream}, has not confirmed that it applies it; send the \
              request again",

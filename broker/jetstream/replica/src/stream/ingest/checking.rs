@@ -8,7 +8,6 @@ use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
 use levee_protocol::api::fast_batch::{self, FastReply, Op};
 use levee_protocol::api::{ApiError, PubAck, PublishIntent};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::Seq;
 use levee_protocol::wire::headers::HeaderBuilder;
 use levee_router::{Inbound, InboundItem, MessageRef};
@@ -17,7 +16,7 @@ use super::queue::Arrived;
 use super::{Ingest, no_acks};
 use crate::stream::Replica;
 use crate::stream::content::{Candidate, Checked, Rewrite, Rules, Verdict};
-use crate::stream::forward::receipt::{Fate, Origin};
+use crate::stream::forward::receipt::Fate;
 
 /// The atomic batches whose refusal is remembered. The commit of an older one is refused as incomplete.
 const REFUSED_BATCHES_MAX: usize = 64;
@@ -59,7 +58,7 @@ pub(super) fn proof(batches: &[Arrived]) -> Option<Checked> {
 impl Ingest {
     /// Starts to check the first batches of the queue, if they wait for that.
     pub(super) fn next_check(&self) -> Option<BoxFuture<'static, Check>> {
-        let copy = |arrived: &Arrived| (arrived.number, arrived.origin, arrived.batch.clone());
+        let copy = |arrived: &Arrived| (arrived.number, arrived.batch.clone());
         let batches: Vec<_> = self.queue.lock().to_check().map(copy).collect();
         if batches.is_empty() {
             return None;
@@ -72,13 +71,9 @@ impl Ingest {
         };
         let composition = replica.read(|machine, _| machine.composition().cloned());
         let (mut candidates, mut known) = (Vec::new(), Vec::new());
-        for (_, origin, batch) in &batches {
-            // A server of 0.7.0 transforms events itself, and does not say which. They must not be transformed twice.
-            let is_of_old_server = matches!(*origin, Origin::Tracked { node, .. }
-                if host.nodes.peers().levels(node).is_some_and(|levels| levels.max < FeatureLevel::V8));
+        for (_, batch) in &batches {
             for item in &batch.items {
-                let verdict =
-                    if is_of_old_server { Some(Verdict::Unchanged) } else { of_marker(batch, item) };
+                let verdict = of_marker(batch, item);
                 if verdict.is_none() {
                     candidates.push(Candidate::of(batch, item, composition.as_deref()));
                 }
@@ -90,7 +85,7 @@ impl Ingest {
             let mut verdicts = verdicts.into_iter();
             let mut all = known.into_iter().filter_map(|known| known.or_else(|| verdicts.next()));
             let mut judged = Vec::with_capacity(batches.len());
-            for (number, _, batch) in batches {
+            for (number, batch) in batches {
                 let own: Vec<Verdict> = all.by_ref().take(batch.items.len()).collect();
                 judged.push((number, batch, own));
             }
