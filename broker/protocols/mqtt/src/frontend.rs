@@ -13,7 +13,6 @@ use levee_frontend::Frontend;
 use levee_frontend::client::{self, AuthOverrides, ClientHandler, ClientPort};
 use levee_frontend::nats::Sessions;
 use levee_jetstream::JetStream;
-use levee_protocol::feature_level::FeatureLevel;
 use levee_reports::problemz::Problem;
 use levee_router::ConnectionKind;
 use levee_router::leaf::rules::FrontendSubjects;
@@ -45,7 +44,7 @@ impl Protocol for Mqtt {
         let FrontendParts { config, port, gate, sessions, peers, jetstream, .. } = parts;
         let port = ClientPort::<Handler>::new(&config, &sessions, port, gate, |settings| {
             monitoring::describe();
-            Handler(Arc::new(Accounts::new(MqttParts::new(settings, &sessions, peers, jetstream))))
+            Handler(Arc::new(Accounts::new(MqttParts::new(settings, &sessions, peers, jetstream.as_deref()))))
         })?;
         Some(Box::new(port))
     }
@@ -111,8 +110,6 @@ pub(crate) struct MqttParts {
     pub(crate) settings: Arc<ArcSwap<Settings>>,
     /// False if this site has no link to another, so that its streams are neither standbys nor fenced.
     pub(crate) may_be_linked: Box<dyn Fn() -> bool + Send + Sync>,
-    /// The cluster's feature level. A server without JetStream does not know it.
-    pub(crate) level: Box<dyn Fn() -> Option<FeatureLevel> + Send + Sync>,
     /// The other servers of the cluster.
     pub(crate) peers: Arc<Peers>,
 }
@@ -122,16 +119,13 @@ impl MqttParts {
         settings: &Arc<ArcSwap<Settings>>,
         sessions: &Arc<Sessions>,
         peers: Arc<Peers>,
-        jetstream: Option<Arc<JetStream>>,
+        jetstream: Option<&JetStream>,
     ) -> Self {
-        let own = jetstream.clone();
-        let level =
-            Box::new(move || own.as_ref().map(|own| own.nodes.meta().read(|machine| machine.level())));
         // A server without JetStream does not know the links of its site.
-        let links = jetstream.as_ref().map(|own| Arc::clone(own.server.links()));
+        let links = jetstream.map(|own| Arc::clone(own.server.links()));
         let may_be_linked = Box::new(move || links.as_ref().is_none_or(|links| links.has_remotes()));
         let (sessions, settings) = (Arc::clone(sessions), Arc::clone(settings));
-        Self { sessions, settings, may_be_linked, level, peers }
+        Self { sessions, settings, may_be_linked, peers }
     }
 }
 

@@ -1,14 +1,13 @@
 //! The consumer of a shared subscription, from its first member to its last. The members [pull](crate::pull) from it.
 //!
-//! Below feature level 8 it is a push consumer, the only kind that release 0.7 would find after a rollback. That cannot be updated
-//! to a pull consumer, so one with another name then takes over its backlog.
+//! A store of release 0.7.0 or earlier has a push consumer instead. That cannot be updated to a pull consumer, so one with another
+//! name takes over its backlog.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::try_join;
 use levee_protocol::api::{ConsumerConfig, ConsumerCreateAction, DeliverPolicy, code};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::Seq;
 use levee_router::local_client::LocalClient;
 use levee_runtime::clock;
@@ -33,7 +32,7 @@ pub(crate) fn name(filter: &str) -> String {
     format!("group-{}", digest(filter))
 }
 
-/// The name of the push consumer. At every level, the subjects on which members reach each other are named after it.
+/// The name of the push consumer. The subjects on which members reach each other are named after it.
 pub(crate) fn push_name(filter: &str) -> String {
     format!("shared-{}", digest(filter))
 }
@@ -70,7 +69,7 @@ impl Group {
 pub(crate) enum Supply {
     /// With the server's limit on the batch of a request, or 0.
     Pull { batch_max: i64 },
-    /// Below feature level 8.
+    /// From a stored push consumer, while the account has no room for the one that would replace it.
     Push,
 }
 
@@ -87,26 +86,23 @@ pub(crate) async fn provide(
     let idle_max = IDLE_MIN + Duration::from_secs(record.expiry_secs.into()).min(expiry_max);
     let config =
         |name: &str| consumer::config(store, name, &subscription.filter, subscription.subjects(), idle_max);
-    if pulled.is_some() || store.feature_level().await? >= FeatureLevel::V8 {
-        // The members' windows are the limit. One for all of them would let a hung member stop the others.
-        let mut wanted = ConsumerConfig { max_ack_pending: -1, max_waiting: MEMBERS_MAX, ..config(&name) };
-        if let Some(old) = &pushing {
-            (wanted.deliver_policy, wanted.opt_start_seq) =
-                (DeliverPolicy::ByStartSequence, old.ack_floor.0 + 1);
-            wanted.inactive_threshold = wanted.inactive_threshold.max(old.config.inactive_threshold);
-        }
-        let has_same_rules = pushing.as_ref().is_none_or(|old| old.rules() == Some(rules));
-        let is_takeover = pulled.is_none() && pushing.is_some();
-        match adapt(store, pulled, wanted, has_same_rules.then_some(rules)).await {
-            // The account may have no room for a further consumer.
-            Err(StoreError::Refused(_)) if is_takeover => {}
-            adapted => {
-                let batch_max = adapted?.config.max_batch;
-                if pushing.is_some() {
-                    consumer::delete(store, &push_name).await?;
-                }
-                return Ok(Supply::Pull { batch_max });
+    // The members' windows are the limit. One for all of them would let a hung member stop the others.
+    let mut wanted = ConsumerConfig { max_ack_pending: -1, max_waiting: MEMBERS_MAX, ..config(&name) };
+    if let Some(old) = &pushing {
+        (wanted.deliver_policy, wanted.opt_start_seq) = (DeliverPolicy::ByStartSequence, old.ack_floor.0 + 1);
+        wanted.inactive_threshold = wanted.inactive_threshold.max(old.config.inactive_threshold);
+    }
+    let has_same_rules = pushing.as_ref().is_none_or(|old| old.rules() == Some(rules));
+    let is_takeover = pulled.is_none() && pushing.is_some();
+    match adapt(store, pulled, wanted, has_same_rules.then_some(rules)).await {
+        // The account may have no room for a further consumer.
+        Err(StoreError::Refused(_)) if is_takeover => {}
+        adapted => {
+            let batch_max = adapted?.config.max_batch;
+            if pushing.is_some() {
+                consumer::delete(store, &push_name).await?;
             }
+            return Ok(Supply::Pull { batch_max });
         }
     }
     let wanted = ConsumerConfig {
@@ -178,7 +174,7 @@ async fn try_end_unused(store: &Store, filters: Vec<String>) -> Result<(), Store
     store.flush_subscriptions().await;
     let (mut unused, mut may_have_absent) = (BTreeSet::new(), false);
     for filter in filters {
-        // A push consumer ends by inactivity, because a member on a server of release 0.7 would not wait for its deletion.
+        // A push consumer ends by inactivity.
         if !has_connected_member(store, &filter)
             && let Some(group) = Group::load(store, &name(&filter)).await?
         {

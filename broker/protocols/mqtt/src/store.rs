@@ -7,13 +7,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
 
-use levee_protocol::api::site::StatusRequest;
 use levee_protocol::api::site::resources::{MQTT_MESSAGES, MQTT_REFUSED, MQTT_RETAINED, MQTT_SESSIONS};
 use levee_protocol::api::{
     AccountLimits, ApiError, Call, DiscardPolicy, GetRequest, MessageSelector, RetentionPolicy, StreamConfig,
     StreamInfo, call, code,
 };
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, Seq};
 use levee_protocol::record::Record;
 use levee_protocol::time::Timestamp;
@@ -177,15 +175,6 @@ impl Store {
     /// Waits until the other servers know the subscriptions of this one.
     pub(crate) async fn flush_subscriptions(&self) {
         self.parts.peers.flush(FLUSH_TIMEOUT).await;
-    }
-
-    /// The cluster's feature level. A server without JetStream has to ask for it.
-    pub(crate) async fn feature_level(&self) -> Result<FeatureLevel, StoreError> {
-        if let Some(level) = (self.parts.level)() {
-            return Ok(level);
-        }
-        let request = StatusRequest::without_streams();
-        Ok(self.call(call::site_status(&request)).await?.feature_level.unwrap_or_default())
     }
 
     pub(crate) fn router(&self) -> &Arc<Router> {

@@ -14,7 +14,6 @@ use std::num::NonZeroU16;
 
 use bytes::Bytes;
 use levee_frontend::client::{Offered, Wait};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::time::Nanos;
 use levee_router::MessageRef;
 use levee_router::local_client::Request;
@@ -273,9 +272,7 @@ impl Connection {
             ));
         }
         let message = Box::new(Message::new(self.next_message_id(), message));
-        // A server of 0.7.0 would take a receipt for a message.
-        let has_receipts = (self.account.store.parts.level)().is_some_and(|level| level >= FeatureLevel::V8);
-        if has_receipts && self.is_for_transform(&message.subject) {
+        if self.is_for_transform(&message.subject) {
             self.publish_with_receipt(id, &message, flags);
             return Ok(());
         }
