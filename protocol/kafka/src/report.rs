@@ -50,7 +50,7 @@ pub struct Partition {
 pub struct Group {
     pub account: String,
     pub name: String,
-    /// The subject of its membership. The console of 0.7.0 checks permissions against it too.
+    /// The subject of its membership.
     pub subject: String,
     /// `classic` or `consumer`.
     pub protocol: String,

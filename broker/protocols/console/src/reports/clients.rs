@@ -61,12 +61,11 @@ enum Sort {
     Name,
 }
 
-/// What each server is asked for. One of 0.7.0 knows only the selection.
+/// What each server is asked for.
 #[derive(Clone, Deserialize, Serialize)]
 pub(super) struct Wanted {
     #[serde(flatten)]
     selection: Selection,
-    #[serde(default)]
     options: Options,
 }
 
@@ -83,10 +82,7 @@ pub(crate) async fn list(
     let query =
         Query::Clients(Wanted { selection: Selection::of(&scope, &paging)?, options: options.clone() });
     let Part { total, first: mut clients } = Part::<Client>::of_all(&console, scope.reach(), query).await?;
-    let sent = clients.len();
-    clients.retain(|client| options.includes(client));
     clients.sort_by(|one, other| options.sort.compare(one, other));
-    let total = total - (sent - clients.len());
     Ok(Json(Report { scope: scope.reach(), listing: Listing { total, ..paging.page(clients) } }))
 }
 

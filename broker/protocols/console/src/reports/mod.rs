@@ -170,15 +170,11 @@ enum Query {
     Leaves(merged::Selection),
     Clusters(merged::Selection),
     Subscriptions(subscriptions::Connection, merged::Selection),
-    Accounts {
-        only: Option<String>,
-    },
+    Accounts { only: Option<String> },
     Kafka,
     ServerHistory,
     StreamHistory(history::Target),
     PartitionHistory(history::Target),
-    /// The cluster's feature level, which a server of 0.7.0 asks for if it has no JetStream.
-    Level,
     Transactions(transactions::Selection),
     Workers(workers::Target, merged::Selection),
     Presences(Vec<workers::Target>),
@@ -208,10 +204,6 @@ pub(crate) fn register_rpc(console: &Arc<Console>) {
 fn respond(monitor: &Monitor, recorder: &Recorder, query: &Query) -> Bytes {
     let json = match query {
         Query::Server => serde_json::to_vec(&server::ServerReport::of(monitor)),
-        Query::Level => {
-            let jetstream = monitor.jetstream.as_ref();
-            serde_json::to_vec(&jetstream.map(|jetstream| jetstream.nodes.meta().read(|meta| meta.level())))
-        }
         Query::Problems => serde_json::to_vec(&monitor.problemz()),
         Query::Streams(selection) => serde_json::to_vec(&inventory::local_streams(monitor, *selection)),
         Query::Clients(wanted) => {

@@ -41,8 +41,6 @@ pub(super) struct Target {
     /// Both are empty for a pull consumer.
     deliver_subject: String,
     deliver_group: String,
-    /// A server of 0.7.0 does not send it.
-    #[serde(default)]
     created: Timestamp,
 }
 
