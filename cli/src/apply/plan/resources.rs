@@ -30,8 +30,6 @@ impl Plan<'_> {
             return Ok((Some(kept.clone()), kept));
         }
         let mut before = gateway::get(self.client, &target.path().unwrap_or_default()).await?;
-        // A server of 0.7.0 shows whole URLs.
-        before = before.as_ref().map(secrets::redacted);
         let status = before.as_mut().and_then(|before| before.as_object_mut()?.shift_remove("status"));
         if let (Target::Trigger { bus, name }, Some(before), Some(status)) = (target, &before, &status) {
             self.existing_trigger(bus, name, before, spec, status);

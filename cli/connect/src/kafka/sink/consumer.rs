@@ -11,7 +11,7 @@ use bytes::Bytes;
 use levee_protocol::api::endpoints::Endpoint;
 use levee_protocol::api::site::InfoRequest;
 use levee_protocol::api::{
-    AckPolicy, AckReply, ConsumerConfig, ConsumerCreateRequest, DeliverPolicy, PullRequest, call, code,
+    AckPolicy, AckReply, ConsumerConfig, ConsumerCreateRequest, DeliverPolicy, PullRequest, call,
 };
 use levee_protocol::feed::Lineage;
 use levee_protocol::history::{History, Verdict};
@@ -106,14 +106,7 @@ impl<'a> Consumer<'a> {
         };
         let mut request = ConsumerCreateRequest { stream_name: stream.clone(), config, ..Default::default() };
         request.config.metadata = IN_STREAM_ORDER.map(|key| (key.to_owned(), "none".to_owned())).into();
-        let mut answer = cx.client.call(call::consumer_create(&request)).await;
-        // A server that refuses these options has no such defaults either.
-        let refusals = [code::CONSUMER_EXTENSION_INVALID, code::FEATURE_LEVEL_TOO_LOW];
-        if answer.as_ref().is_err_and(|error| refusals.into_iter().any(|refusal| error.has_code(refusal))) {
-            request.config.metadata.clear();
-            answer = cx.client.call(call::consumer_create(&request)).await;
-        }
-        answer.with_context(what)?;
+        cx.client.call(call::consumer_create(&request)).await.with_context(what)?;
         cx.ensure_lease()?;
         let created = cx.client.call(call::consumer_reset(stream, name, 0)).await.with_context(what)?.created;
         let saved =
