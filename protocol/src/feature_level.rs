@@ -17,8 +17,6 @@ pub const UPGRADE_STEP: &str = "upgrade that cluster to 0.8.0 and finalize it, o
 pub struct FeatureLevel(pub u32);
 
 impl FeatureLevel {
-    /// 0.8.0.
-    pub const V8: Self = Self(8);
     /// The previous release's level, and the oldest at which a server serves. Older ones are only replayed.
     pub const FLOOR: Self = Self(8);
     /// The level at which this build starts a new cluster.

@@ -739,7 +739,7 @@ fn of_the_stored_streams_only_levees_own_grow_and_only_to_three() {
     let names = ["$KAFKA_groups", "open", "single", "ORDERS"];
     assert_eq!(names.map(|name| grow(&mut meta, name, &[1, 2, 3])), [1; 4]);
 
-    meta.apply(9, &MetaCommand::RaiseLevel { level: FeatureLevel::V8 });
+    meta.apply(9, &MetaCommand::RaiseLevel { level: FeatureLevel(8) });
 
     assert_eq!(names.map(|name| grow(&mut meta, name, &[1, 2])), [1; 4]);
     assert_eq!(names.map(|name| grow(&mut meta, name, &[1, 2, 3])), [3, 3, 1, 1]);

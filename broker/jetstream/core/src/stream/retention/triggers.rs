@@ -313,7 +313,7 @@ mod tests {
         ] {
             // The limit is there from the start, or is set later.
             for initial in [config.clone(), StreamConfig { allow_msg_ttl: config.allow_msg_ttl, ..plain() }] {
-                let mut bench = stream(FeatureLevel::V8, initial, TRIGGER);
+                let mut bench = stream(FeatureLevel(8), initial, TRIGGER);
                 publish(&mut bench, 10, header, at(1));
                 configure(&mut bench, config.clone());
 
@@ -353,7 +353,7 @@ mod tests {
             let (subjects, max_msgs_per_subject) = (vec!["*".into()], kept);
             let config =
                 StreamConfig { subjects, max_msgs, max_bytes, max_msgs_per_subject, discard, ..plain() };
-            let mut bench = stream(FeatureLevel::V8, config, TRIGGER);
+            let mut bench = stream(FeatureLevel(8), config, TRIGGER);
             other(&mut bench, "a", at(1));
             skip_to(&mut bench, 2);
             publish(&mut bench, 20, "", at(1));
@@ -383,7 +383,7 @@ mod tests {
             // Without a trigger, the messages expire in time.
             let [held, expected] = [TRIGGER, "worker"].map(|consumer| {
                 let config = StreamConfig { allow_msg_ttl: true, ..config.clone() };
-                let mut bench = stream(FeatureLevel::V8, config, consumer);
+                let mut bench = stream(FeatureLevel(8), config, consumer);
                 publish(&mut bench, 5, "", at(1));
                 skip_to(&mut bench, 6);
                 for round in 1..=4 {
@@ -417,7 +417,7 @@ mod tests {
 
         changes_at(8, [1, 3], |level| kept(level, "S", TRIGGER));
         for (name, consumer) in [("KV_b", TRIGGER), ("S", "trigger:b:schedule:s"), ("S", "worker")] {
-            assert_eq!(kept(FeatureLevel::V8, name, consumer), 1);
+            assert_eq!(kept(FeatureLevel(8), name, consumer), 1);
         }
     }
 
@@ -428,7 +428,7 @@ mod tests {
             StreamConfig { max_msgs_per_subject: 2, ..plain() },
             StreamConfig { max_age: Nanos::from_secs(1), ..plain() },
         ] {
-            let mut bench = stream(FeatureLevel::V8, config, TRIGGER);
+            let mut bench = stream(FeatureLevel(8), config, TRIGGER);
             for (count, seconds) in [(10, 1), (1, 5000), (100, 6000)] {
                 assert_eq!(publish(&mut bench, count, "", at(seconds)), None);
             }
