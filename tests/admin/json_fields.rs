@@ -190,6 +190,7 @@ async fn commands_and_the_log_keep_their_fields_in_a_cluster() -> Result<()> {
 async fn site_commands_keep_their_fields() -> Result<()> {
     const ALL: &str = "--all-accounts --user SYS --password SYS";
     let (from_east, from_west) = (format!("--from east --yes {ALL}"), format!("--from west --yes {ALL}"));
+    let (drill_east, drill_west) = (format!("--from east {ALL}"), format!("--from west {ALL}"));
     let (gateways, mut fields) = ([Port::take()?, Port::take()?], Fields::default());
     let mut plan = Plan::new(1, 1).with_accounts(&["A"]);
     plan.site("east").levee = listener("event_gateway", &gateways[0]);
@@ -200,7 +201,7 @@ async fn site_commands_keep_their_fields() -> Result<()> {
     create_account(east).await?;
 
     fields.run(west, "site protect", &format!("{from_east} --keep-clients")).await?;
-    fields.poll(west, "site drill", &from_east, r#""is_ready":true"#).await?;
+    fields.poll(west, "site drill", &drill_east, r#""is_ready":true"#).await?;
     fields.run(east, "site status", ALL).await?;
     // A stream that has the subject of a standby is a conflict.
     let client = west.client(0).await?;
@@ -209,10 +210,10 @@ async fn site_commands_keep_their_fields() -> Result<()> {
     for command in ["site protect", "site switchover"] {
         fields.run(west, command, &format!("{from_east} --keep-clients --dry-run")).await?;
     }
-    fields.run(west, "site drill", &format!("{from_east} --dry-run")).await?;
+    fields.run(west, "site drill", &drill_east).await?;
     api_ok(&client, "STREAM.DELETE.RIVAL", &Value::Null).await?;
     fields.run(west, "site switchover", &format!("{from_east} --keep-clients")).await?;
-    fields.poll(east, "site drill", &from_west, r#""is_ready":true"#).await?;
+    fields.poll(east, "site drill", &drill_west, r#""is_ready":true"#).await?;
 
     // West stores messages that east never gets.
     sites.east.cluster.stop(0).await?;
@@ -221,7 +222,7 @@ async fn site_commands_keep_their_fields() -> Result<()> {
     }
     sites.west.kill()?;
     sites.east.restart().await?;
-    fields.run(&sites.east.cluster, "site drill", &from_west).await?;
+    fields.run(&sites.east.cluster, "site drill", &drill_west).await?;
     fields.run(&sites.east.cluster, "site promote", &format!("{from_west} --keep-clients")).await?;
     sites.west.restart().await?;
     sites.wait_for_link().await?;

@@ -318,11 +318,11 @@ def test_all_servers_turn_away_only_the_accounts_that_moved(servers):
         servers.all.append(node)
     for node in nodes:
         node.ready()
-    system = ("--all-accounts", "--user", "sys", "--password", "pw", "--yes")
+    system = ("--all-accounts", "--user", "sys", "--password", "pw")
     sasl = {"sasl_mechanism": "PLAIN", "sasl_username": "shop", "sasl_password": "pw"}
     until(lambda: "config" in east[0].request("$JS.API.STREAM.CREATE.paid", b'{"name":"paid"}', user="shop"))
     until(lambda: '"connected": true' in site(west, "status", "--json", *system, expect=None))
-    site(west, "protect", "--from", "east", "--keep-clients", *system)
+    site(west, "protect", "--from", "east", "--keep-clients", "--yes", *system)
     denied = site(west, *ONLY_EAST, "--user", "app", "--password", "pw", "--timeout", "1s", expect=1)
     assert "permission" in denied
     site(west, *ONLY_EAST, "--user", "shop", "--password", "pw")

@@ -444,7 +444,8 @@ def test_the_servers_of_both_sites_are_refused_until_one_is_lost(two_sites, caps
     east, west = two_sites
     both = ("-s", f"nats://127.0.0.1:{east.port},nats://127.0.0.1:{west.port}", "--no-context")
     for command in ("drill", "protect", "switchover", "promote", "rejoin"):
-        run(LEVEE, "site", command, "--yes", *both, expect=2)
+        yes = [] if command == "drill" else ["--yes"]
+        run(LEVEE, "site", command, *yes, *both, expect=2)
         assert "several sites (east, west)" in capsys.readouterr().out
 
     east.kill()

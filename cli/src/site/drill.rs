@@ -44,13 +44,6 @@ pub(crate) struct Drill {
     /// Print JSON.
     #[arg(long)]
     json: bool,
-    // Scripts may pass the same flags to every site command.
-    #[arg(long = "all", hide = true, conflicts_with = "streams")]
-    _all: bool,
-    #[arg(long = "dry-run", hide = true)]
-    _dry_run: bool,
-    #[arg(short = 'y', long = "yes", hide = true)]
-    _yes: bool,
     #[command(flatten)]
     connection: AccountConnection,
 }

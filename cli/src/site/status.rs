@@ -39,11 +39,6 @@ pub(crate) struct Status {
     /// Print JSON.
     #[arg(long)]
     json: bool,
-    // Scripts may pass the same flags to every site command.
-    #[arg(long = "dry-run", hide = true)]
-    _dry_run: bool,
-    #[arg(short = 'y', long = "yes", hide = true)]
-    _yes: bool,
     #[command(flatten)]
     connection: AccountConnection,
 }

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::{create, site, stored};
 
-const AS_SYSTEM: &str = "--all-accounts --yes --user SYS --password SYS";
+const AS_SYSTEM: &str = "--all-accounts --user SYS --password SYS";
 
 /// `<account> <stream> <field>` for each stream.
 async fn rows(at: &Site, command: &str, field: &str) -> Result<Vec<String>> {
@@ -35,13 +35,13 @@ async fn a_system_user_runs_each_command_in_all_accounts_that_the_link_lists() -
     let sites = sites().await?;
     let (east, west, done) = (&sites.east, &sites.west, ["A S done", "B S done"]);
 
-    assert_eq!(rows(west, "protect --from east", "result").await?, done);
+    assert_eq!(rows(west, "protect --from east --yes", "result").await?, done);
     assert_eq!(rows(west, "status", "role").await?, ["A S standby", "B S standby"]);
     assert_eq!(rows(west, "drill --from east", "result").await?, ["A S ready", "B S ready"]);
-    assert_eq!(rows(west, "switchover --from east", "result").await?, done);
+    assert_eq!(rows(west, "switchover --from east --yes", "result").await?, done);
     assert_eq!(stored(&west.client_of("B").await?, "S", 1).await?["seq"], 1);
-    assert_eq!(rows(east, "promote --from west", "result").await?, done);
-    assert_eq!(rows(west, "rejoin --from east", "result").await?, done);
+    assert_eq!(rows(east, "promote --from west --yes", "result").await?, done);
+    assert_eq!(rows(west, "rejoin --from east --yes", "result").await?, done);
 
     let text = site(west, &format!("drill --from east {AS_SYSTEM}")).await?.stdout;
     assert!(text.starts_with("ACCOUNT") && text.contains("not replicated: PRIVATE"), "{text}");

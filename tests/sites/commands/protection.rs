@@ -64,12 +64,12 @@ async fn exclusions_hold_for_every_command_and_protection_turns_around() -> Resu
     assert!(refusal.contains("not the name of a whole stream"), "{refusal}");
 
     for (command, result) in [
-        ("protect --exclude X_*", "S done"),
-        ("protect", "S unchanged"),
+        ("protect --exclude X_* --all --yes", "S done"),
+        ("protect --all --yes", "S unchanged"),
         ("drill", "S ready"),
-        ("switchover", "S done"),
+        ("switchover --all --yes", "S done"),
     ] {
-        let rows = results(&sites.west, &format!("{command} --from east --all --yes")).await?;
+        let rows = results(&sites.west, &format!("{command} --from east")).await?;
         assert_eq!(rows, [result, "X_BOTH skipped", "X_EAST skipped"], "{command}");
     }
     let rows = results(&sites.east, "rejoin --from west --all --yes").await?;
