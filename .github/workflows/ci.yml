@@ -35,4 +35,4 @@ jobs:
           cache: ${{ matrix.part == 'lints' && 'lints' || 'tests' }}
       - run: .ci/run --${{ matrix.part }}
       - name: Leave only the dependencies for the caches
-        run: cargo clean --release --workspace
+        run: cargo clean --workspace

@@ -25,4 +25,4 @@ jobs:
       - uses: ./.github/actions/prepare-tests
       - run: .ci/run --all
       - name: Leave only the dependencies for the caches
-        run: cargo clean --release --workspace && rm -rf ~/.cache/levee/releases
+        run: cargo clean --workspace && rm -rf ~/.cache/levee/releases

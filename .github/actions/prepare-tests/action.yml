@@ -23,7 +23,7 @@ runs:
         key: crates-${{ inputs.cache }}-${{ runner.arch }}-${{ steps.toolchain.outputs.version }}-${{ hashFiles('Cargo.*', '.cargo/config.toml', 'deploy/lib/environment') }}
         path: |
           /usr/local/cargo/registry
-          ~/target/release
+          ~/target/debug
     - uses: actions/cache@v4
       with:
         key: tools-${{ inputs.cache }}-${{ runner.arch }}-${{ hashFiles('.ci/*', 'deploy/test', 'deploy/lib/*', '**/requirements.txt', '**/go.sum', '**/pom.xml', '**/package-lock.json') }}
