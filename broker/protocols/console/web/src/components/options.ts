@@ -10,7 +10,6 @@ type Metadata = Record<string, string | undefined>;
 type Config = Record<string, unknown> & { metadata?: Metadata };
 
 const PREFIX = "levee.";
-const KEEP = "levee.keep_options";
 const STANDBY = "levee.standby";
 
 /** A field for each option, except those whose keys match `unsuitable`. The page of sites manages standbys. */
@@ -66,9 +65,8 @@ function requested(latest: Metadata, before: Metadata, after: Metadata): Metadat
   const changed = Object.keys({ ...before, ...after }).filter(
     (key) => key.startsWith(PREFIX) && before[key] !== after[key],
   );
-  // The server would keep an option that is only left out. One of 0.7.0 takes an empty value only beside KEEP.
+  // The server would keep an option that is only left out.
   for (const key of changed) metadata[key] ??= "";
-  if (changed.length > 0) metadata[KEEP] ??= "";
   return metadata;
 }
 
