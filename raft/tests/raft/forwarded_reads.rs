@@ -11,8 +11,8 @@ use levee_raft::{
 };
 use levee_storage::{MemoryDisk, Sync};
 
+use crate::groups::{GROUP, leads};
 use crate::support::{Cluster, Node, ids, put, until};
-use crate::{GROUP, leads};
 
 #[tokio::test(start_paused = true)]
 async fn with_three_voters_a_forwarded_read_sends_no_probe() {

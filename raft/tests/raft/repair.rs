@@ -1,7 +1,4 @@
 //! Corrupt blocks in the log are repaired from other replicas.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "tests")]
-
-mod support;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +12,7 @@ use levee_storage::kind::{BLOCK, INLINE};
 use levee_storage::{MemoryDisk, Options, RepairState, Storage, Sync, Table, VerifyPosition};
 use parking_lot::Mutex;
 
-use crate::support::{Cluster, ListMachine, Node, ids, until};
+use crate::support::{Cluster, ListMachine, Node, ids, put_somewhere, until};
 
 const GROUP: GroupId = GroupId(16);
 const BLOCKS: usize = 6;
@@ -107,7 +104,7 @@ async fn without_a_good_copy_nothing_is_discarded_and_the_group_goes_on() {
     for node in cluster.nodes.values() {
         until_state(node, RepairState::NoGoodCopy).await;
     }
-    support::put_somewhere(&cluster, GROUP, "more").await;
+    put_somewhere(&cluster, GROUP, "more").await;
     assert!(cluster.nodes[&2].disk.flip_bit(Table::Blocks, 1), "the bit flips back");
     until_whole(&cluster).await;
 }
@@ -195,7 +192,7 @@ async fn a_leader_that_cannot_replicate_an_uncommitted_block_steps_down() {
 
         cluster.network.heal();
 
-        let stored = support::put_somewhere(&cluster, GROUP, "more");
+        let stored = put_somewhere(&cluster, GROUP, "more");
         tokio::time::timeout(Duration::from_secs(30), stored).await.expect("the group accepts writes again");
         cluster.converged(GROUP, BLOCKS + 1).await;
         until_whole(&cluster).await;
@@ -223,7 +220,7 @@ async fn a_new_leader_that_cannot_replicate_an_uncommitted_block_steps_down() {
     start(&mut cluster, late, disks[late as usize - 1].1.clone());
     cluster.nodes.get_mut(&late).unwrap().open(GROUP, JoinMode::Existing).await;
 
-    let stored = support::put_somewhere(&cluster, GROUP, "more");
+    let stored = put_somewhere(&cluster, GROUP, "more");
     tokio::time::timeout(Duration::from_secs(30), stored).await.expect("the group accepts writes again");
     cluster.converged(GROUP, BLOCKS + 1).await;
     until_whole(&cluster).await;

@@ -8,8 +8,8 @@ use levee_raft::{Error, Leadership};
 use levee_storage::kind::INLINE;
 use tokio::time::{Instant, sleep};
 
+use crate::groups::{GROUP, leads, settled};
 use crate::support::{Cluster, payload, put, put_somewhere, until};
-use crate::{GROUP, leads, settled};
 
 const SECOND: Duration = Duration::from_secs(1);
 

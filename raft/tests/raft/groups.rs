@@ -1,20 +1,10 @@
-//! Groups in one process: replication, failover, restarts, snapshots and membership, on a local network and
-//! in-memory disks.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods)]
-
-mod bad_links;
-mod disposable;
-mod fast_path;
-mod forwarded_reads;
-mod impaired;
-mod rebuild;
-mod slow_groups;
-mod support;
+//! Replication, failover, restarts, snapshots and membership.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use crate::support::{Cluster, ListMachine, ids, payload, put, put_somewhere, quick, until};
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::join_all;
@@ -24,10 +14,9 @@ use levee_protocol::time::Timestamp;
 use levee_raft::{Error, Group, JoinMode, ProposeError};
 use levee_storage::kind::{BLOCK, INLINE};
 use levee_storage::{MemoryDisk, SpaceClass, Sync};
-use support::{Cluster, ListMachine, ids, payload, put, put_somewhere, quick, until};
 use tokio::sync::oneshot;
 
-const GROUP: GroupId = GroupId(20);
+pub(crate) const GROUP: GroupId = GroupId(20);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_voter_applies_and_finds_everything_again_after_a_crash() {
@@ -993,7 +982,7 @@ async fn majority_loses_power(config: levee_raft::Config) -> Cluster {
     cluster
 }
 
-fn leads(cluster: &Cluster, number: u64) -> bool {
+pub(crate) fn leads(cluster: &Cluster, number: u64) -> bool {
     cluster.nodes[&number].group(GROUP).leadership().borrow().leading
 }
 
@@ -1170,7 +1159,7 @@ async fn a_replica_that_cannot_read_leaves_an_election_to_one_that_can() {
 }
 
 /// A group on nodes that exchange heartbeats, which they begin within a second.
-async fn settled(count: u64) -> Cluster {
+pub(crate) async fn settled(count: u64) -> Cluster {
     let mut cluster = Cluster::new(count, quick());
     cluster.found(GROUP).await;
     tokio::time::sleep(Duration::from_secs(3)).await;

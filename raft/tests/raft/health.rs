@@ -1,15 +1,12 @@
 //! A replica's health: whether it has contact with a leader, and whether it is caught up.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods)]
-
-mod support;
 
 use std::time::Duration;
 
+use crate::support::{Cluster, payload, put, quick, until};
 use futures::future::join_all;
 use levee_protocol::ids::{GroupId, NodeId};
 use levee_raft::{Config, JoinMode};
 use levee_storage::kind::INLINE;
-use support::{Cluster, payload, put, quick, until};
 
 const GROUP: GroupId = GroupId(20);
 

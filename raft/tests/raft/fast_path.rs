@@ -10,7 +10,7 @@ use levee_raft::{Group, JoinMode, LocalNetwork};
 use levee_storage::kind::INLINE;
 use levee_storage::{MemoryDisk, Options, Storage};
 
-use crate::GROUP;
+use crate::groups::GROUP;
 use crate::support::{Node, ids, payload, quick, until};
 
 /// Every write counts as quick, so the tests do not depend on the disk.

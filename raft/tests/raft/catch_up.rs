@@ -1,14 +1,12 @@
 //! Catch-up of new members: all of them concurrently, a few snapshots at a time, and promotion to voter only
 //! once their log contains their membership. Catch-up of lagging members from the log that is kept for them.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods)]
-
-mod support;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use crate::support::{Cluster, Node, ids, payload, put, put_somewhere, quick, until};
 use futures::future::join_all;
 use levee_protocol::ids::{GroupId, NodeId};
 use levee_raft::transport::{Frame, Lane, Receiver, ResponseFuture};
@@ -16,7 +14,6 @@ use levee_raft::{Config, Group, JoinMode, LocalNetwork, LocalTransport, Transpor
 use levee_storage::MemoryDisk;
 use levee_storage::kind::INLINE;
 use parking_lot::Mutex;
-use support::{Cluster, Node, ids, payload, put, put_somewhere, quick, until};
 
 const GROUP: GroupId = GroupId(20);
 

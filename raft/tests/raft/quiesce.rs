@@ -1,15 +1,12 @@
 //! Idle groups quiesce, with no visible effect other than on memory use.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods)]
-
-mod support;
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use crate::support::{Cluster, Node, payload, put, put_somewhere, quick, until};
 use levee_protocol::ids::{GroupId, NodeId};
 use levee_raft::{Config, JoinMode, Leadership};
 use levee_storage::kind::INLINE;
-use support::{Cluster, Node, payload, put, put_somewhere, quick, until};
 
 const GROUP: GroupId = GroupId(20);
 

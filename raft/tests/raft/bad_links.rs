@@ -11,8 +11,8 @@ use levee_storage::{MemoryDisk, Sync};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use crate::groups::{GROUP, leads};
 use crate::support::{Cluster, Node, ids, payload, put, put_somewhere, quick, until};
-use crate::{GROUP, leads};
 
 const SECOND: Duration = Duration::from_secs(1);
 

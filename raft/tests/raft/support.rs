@@ -1,5 +1,4 @@
 //! Clusters within one test process, and their state machine: a list of the applied payloads.
-#![allow(dead_code, unreachable_pub, reason = "each test binary uses its part")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
@@ -17,19 +16,19 @@ use levee_storage::kind::INLINE;
 use levee_storage::{Batch, MemoryDisk, Storage, Sync};
 use parking_lot::Mutex;
 
-pub type Floor = Arc<AtomicU64>;
+pub(crate) type Floor = Arc<AtomicU64>;
 
-pub type Items = Arc<Mutex<BTreeMap<u64, Bytes>>>;
+pub(crate) type Items = Arc<Mutex<BTreeMap<u64, Bytes>>>;
 
 const ITEM: u8 = 1;
 
 /// Keeps every applied payload under its log index. A payload that starts with `poison` breaks it.
-pub struct ListMachine {
+pub(crate) struct ListMachine {
     storage: Arc<Storage>,
     group: GroupId,
     items: Items,
     dirty: Vec<u64>,
-    pub flushes: Arc<Mutex<u64>>,
+    pub(crate) flushes: Arc<Mutex<u64>>,
     /// Set to break only this replica.
     broken: Arc<AtomicBool>,
     /// The highest purge floor reported to it.
@@ -39,7 +38,7 @@ pub struct ListMachine {
 }
 
 impl ListMachine {
-    pub fn load(storage: &Arc<Storage>, group: GroupId) -> (Box<Self>, Items) {
+    pub(crate) fn load(storage: &Arc<Storage>, group: GroupId) -> (Box<Self>, Items) {
         let items = Items::default();
         let mut machine = Box::new(Self {
             storage: Arc::clone(storage),
@@ -98,43 +97,39 @@ impl ReplicatedMachine for ListMachine {
 }
 
 /// A configuration with frequent checkpoints, to keep tests fast.
-pub fn quick() -> Config {
+pub(crate) fn quick() -> Config {
     Config { checkpoint_after: Duration::from_millis(100), ..Config::default() }
 }
 
-pub fn node_id(number: u64) -> NodeId {
-    NodeId(number)
-}
-
-pub fn ids(numbers: impl IntoIterator<Item = u64>) -> BTreeSet<NodeId> {
+pub(crate) fn ids(numbers: impl IntoIterator<Item = u64>) -> BTreeSet<NodeId> {
     numbers.into_iter().map(NodeId).collect()
 }
 
-pub fn memory_storage(disk: &MemoryDisk) -> Arc<Storage> {
+pub(crate) fn memory_storage(disk: &MemoryDisk) -> Arc<Storage> {
     Storage::in_memory(disk.clone())
 }
 
 /// One node: its store, its groups and what their machines hold.
-pub struct Node {
-    pub id: NodeId,
-    pub disk: MemoryDisk,
-    pub storage: Arc<Storage>,
-    pub groups: Arc<Groups>,
+pub(crate) struct Node {
+    pub(crate) id: NodeId,
+    pub(crate) disk: MemoryDisk,
+    pub(crate) storage: Arc<Storage>,
+    pub(crate) groups: Arc<Groups>,
     /// The sync mode with which its groups are opened.
-    pub sync: Sync,
-    pub items: BTreeMap<GroupId, Items>,
-    pub told_purged: BTreeMap<GroupId, Floor>,
-    pub reloads: BTreeMap<GroupId, Floor>,
-    pub broken: BTreeMap<GroupId, Arc<AtomicBool>>,
+    pub(crate) sync: Sync,
+    pub(crate) items: BTreeMap<GroupId, Items>,
+    pub(crate) told_purged: BTreeMap<GroupId, Floor>,
+    pub(crate) reloads: BTreeMap<GroupId, Floor>,
+    pub(crate) broken: BTreeMap<GroupId, Arc<AtomicBool>>,
 }
 
 impl Node {
-    pub fn new(id: NodeId, disk: MemoryDisk, transport: Arc<dyn Transport>, config: Config) -> Self {
+    pub(crate) fn new(id: NodeId, disk: MemoryDisk, transport: Arc<dyn Transport>, config: Config) -> Self {
         let storage = memory_storage(&disk);
         Self::on(id, disk, storage, transport, config)
     }
 
-    pub fn on(
+    pub(crate) fn on(
         id: NodeId,
         disk: MemoryDisk,
         storage: Arc<Storage>,
@@ -156,7 +151,7 @@ impl Node {
         }
     }
 
-    pub async fn open(&mut self, group: GroupId, birth: JoinMode) -> Group {
+    pub(crate) async fn open(&mut self, group: GroupId, birth: JoinMode) -> Group {
         let (machine, items) = ListMachine::load(&self.storage, group);
         self.items.insert(group, items);
         self.told_purged.insert(group, Arc::clone(&machine.told_purged));
@@ -165,18 +160,18 @@ impl Node {
         self.groups.open(group, self.sync, machine, birth).await.expect("the group opens")
     }
 
-    pub fn group(&self, group: GroupId) -> Group {
+    pub(crate) fn group(&self, group: GroupId) -> Group {
         self.groups.group(group).expect("the group is open")
     }
 
     /// Whether the replica is quiesced. In the build with openraft's assertions a leader never is, and counts as at rest.
-    pub fn is_at_rest(&self, group: GroupId) -> bool {
+    pub(crate) fn is_at_rest(&self, group: GroupId) -> bool {
         let group = self.group(group);
         group.status().quiesced
             || (option_env!("LEVEE_RAFT_ASSERTIONS").is_some() && group.leadership().borrow().leading)
     }
 
-    pub fn payloads(&self, group: GroupId) -> Vec<Bytes> {
+    pub(crate) fn payloads(&self, group: GroupId) -> Vec<Bytes> {
         self.items[&group].lock().values().cloned().collect()
     }
 }
@@ -199,22 +194,22 @@ fn exit_if_openraft_panics() {
 }
 
 /// Nodes 1..=n on one local network.
-pub struct Cluster {
-    pub network: Arc<LocalNetwork>,
-    pub nodes: BTreeMap<u64, Node>,
-    pub config: Config,
-    pub sync: Sync,
+pub(crate) struct Cluster {
+    pub(crate) network: Arc<LocalNetwork>,
+    pub(crate) nodes: BTreeMap<u64, Node>,
+    pub(crate) config: Config,
+    pub(crate) sync: Sync,
 }
 
 impl Cluster {
     /// Nodes whose groups do not sync their logs, so that killing one simulates a power failure.
-    pub fn volatile(count: u64, config: Config) -> Self {
+    pub(crate) fn volatile(count: u64, config: Config) -> Self {
         let mut cluster = Self { sync: Sync::Never, ..Self::new(count, config) };
         cluster.nodes.values_mut().for_each(|node| node.sync = Sync::Never);
         cluster
     }
 
-    pub fn new(count: u64, config: Config) -> Self {
+    pub(crate) fn new(count: u64, config: Config) -> Self {
         let network = LocalNetwork::new(7);
         let nodes = (1..=count).map(|number| {
             let id = NodeId(number);
@@ -225,7 +220,7 @@ impl Cluster {
     }
 
     /// Bootstraps a group on all nodes.
-    pub async fn found(&mut self, group: GroupId) {
+    pub(crate) async fn found(&mut self, group: GroupId) {
         let founders: BTreeSet<_> = self.nodes.keys().copied().map(NodeId).collect();
         for node in self.nodes.values_mut() {
             node.open(group, JoinMode::Bootstrap(founders.clone())).await;
@@ -233,7 +228,7 @@ impl Cluster {
     }
 
     /// Waits for a leader among the running nodes and returns its number.
-    pub async fn leader(&self, group: GroupId) -> u64 {
+    pub(crate) async fn leader(&self, group: GroupId) -> u64 {
         until("a leader", || {
             self.nodes
                 .iter()
@@ -246,7 +241,7 @@ impl Cluster {
     }
 
     /// Kills a node: it writes nothing more, and its unsynced writes are lost.
-    pub fn kill(&mut self, number: u64) -> MemoryDisk {
+    pub(crate) fn kill(&mut self, number: u64) -> MemoryDisk {
         let node = self.nodes.remove(&number).expect("the node runs");
         self.network.kill(node.id);
         node.disk.crash();
@@ -257,7 +252,7 @@ impl Cluster {
         disk
     }
 
-    pub fn start(&mut self, number: u64, disk: MemoryDisk) {
+    pub(crate) fn start(&mut self, number: u64, disk: MemoryDisk) {
         let id = NodeId(number);
         let mut node = Node::new(id, disk, self.network.transport(id), self.config.clone());
         node.sync = self.sync;
@@ -265,7 +260,7 @@ impl Cluster {
     }
 
     /// Waits until all running nodes hold the same entries, at least `count` of them.
-    pub async fn converged(&self, group: GroupId, count: usize) -> Vec<Bytes> {
+    pub(crate) async fn converged(&self, group: GroupId, count: usize) -> Vec<Bytes> {
         until("all nodes to hold the same", || {
             let mut lists = self.nodes.values().map(|node| node.payloads(group));
             let first = lists.next()?;
@@ -276,7 +271,7 @@ impl Cluster {
 }
 
 /// Waits for a condition, and panics on timeout.
-pub async fn until<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
+pub(crate) async fn until<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
     for _ in 0..2000 {
         if let Some(value) = condition() {
             return value;
@@ -286,17 +281,17 @@ pub async fn until<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T
     panic!("waited in vain for {what}");
 }
 
-pub fn payload(text: impl Into<String>) -> Bytes {
+pub(crate) fn payload(text: impl Into<String>) -> Bytes {
     Bytes::from(text.into())
 }
 
 /// Proposes and awaits; returns the log index.
-pub async fn put(group: &Group, text: impl Into<String>) -> Result<u64, levee_raft::ProposeError> {
+pub(crate) async fn put(group: &Group, text: impl Into<String>) -> Result<u64, levee_raft::ProposeError> {
     group.propose(INLINE, payload(text)).await.map(|(index, _)| index)
 }
 
 /// Proposes on the current leader, retrying until the entry is acknowledged.
-pub async fn put_somewhere(cluster: &Cluster, group: GroupId, text: &str) -> u64 {
+pub(crate) async fn put_somewhere(cluster: &Cluster, group: GroupId, text: &str) -> u64 {
     for _ in 0..2000 {
         for node in cluster.nodes.values() {
             let Some(group) = node.groups.group(group) else { continue };
@@ -310,8 +305,4 @@ pub async fn put_somewhere(cluster: &Cluster, group: GroupId, text: &str) -> u64
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     panic!("{text:?} was never acknowledged");
-}
-
-pub fn logged() {
-    let _ = tracing_subscriber::fmt().with_test_writer().try_init();
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use levee_raft::{Group, JoinMode, SyncWaiver};
 use levee_storage::{MemoryDisk, Sync};
 
-use crate::GROUP;
+use crate::groups::GROUP;
 use crate::support::{Cluster, ids, memory_storage, payload, put, quick, until};
 
 /// The polls for which each sync is held back, so that a new member has the time to overtake it.
