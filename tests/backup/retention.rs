@@ -10,7 +10,9 @@ use levee_tests::tier::{Class, ObjectStore, object_lock, s3_error};
 use serde_json::{Value, json};
 
 use crate::damage::{add_segment, ids, reports_damage, timer};
-use crate::fixture::{Backups, PROBLEMS, check, contents, create, fill, holds, now, single, stream, take};
+use crate::fixture::{
+    Backups, PROBLEMS, bodies, check, contents, create, fill, holds, now, single, stream, take,
+};
 
 /// A server with the stream `S`, and a bucket for its backups.
 async fn bucket() -> Result<(Cluster, Client, Backups)> {
@@ -258,6 +260,43 @@ async fn no_restore_chooses_a_backup_while_that_of_a_lost_cluster_is_unreadable(
     }
     backups.ok(&format!("restore --overwrite --yes --backup {old}")).await?;
     holds(&client, "S", 16).await
+}
+
+#[tokio::test]
+async fn a_restore_asks_for_a_backup_until_every_lost_stream_is_back_although_the_new_cluster_has_more()
+-> Result<()> {
+    let (_lost, client, mut backups) = single().await?;
+    for name in ["READINGS", "INVOICES", "EMPTY"] {
+        create(&client, name, json!({})).await?;
+    }
+    for subject in ["READINGS.a", "INVOICES.a", "INVOICES.b"] {
+        client.request(subject, subject.into()).await?;
+    }
+    let (old, _) = back_up(&backups).await?;
+    let (cluster, client, _) = single().await?;
+    backups.connect(&cluster, "sys");
+    for name in ["READINGS", "INVOICES"] {
+        create(&client, name, json!({})).await?;
+    }
+    fill(&client, "READINGS.a", 1).await?;
+
+    let (_, printed) = backups.at_terminal("create", "").await?;
+    let new = ids(&backups).await?.pop().context("no backup")?;
+    let lost = "2 in A/INVOICES, 1 in A/READINGS;";
+    ensure!(printed.contains(lost) && printed.contains(&format!("--backup {old}")), "{printed}");
+    for text in [lost, &format!("--backup {old}"), &format!("--backup {new}")] {
+        backups.fails("restore --overwrite --yes", 1, text).await?;
+    }
+    backups.ok(&format!("restore --overwrite --dry-run --backup {new}")).await?;
+
+    backups.ok(&format!("restore --overwrite --stream INVOICES --backup {old}")).await?;
+    back_up(&backups).await?;
+    backups.fails("restore --overwrite", 1, &format!("{old}: 1 in A/READINGS;")).await?;
+    backups.ok("restore --overwrite --stream INVOICES").await?;
+    backups.ok(&format!("prune --remove {old}")).await?;
+    backups.ok("restore --overwrite").await?;
+    assert_eq!(bodies(&client, "INVOICES").await?, ["INVOICES.a", "INVOICES.b"]);
+    holds(&client, "READINGS", 16).await
 }
 
 #[tokio::test]

@@ -204,10 +204,10 @@ impl Run<'_> {
         finished.retain(|found| !unfinished.contains(&found.name));
         self.repository.revoke_all(finished).await?;
         self.findings.revoke(self.repository, |path| self.repository.is_known(path)).await?;
-        if let Ok(Some(loss)) =
-            loss::between(self.repository, &self.previous, &manifest, loss::Extent::Most, |_, _| true).await
-        {
-            self.progress.note(&loss.description);
+        if let Ok(Some(loss)) = loss::between(self.repository, &self.previous, &manifest, |_, _| true).await {
+            let loss::Loss { description, last_good } = loss;
+            self.progress
+                .note(&format!("{description}; to get them back, restore with --backup {last_good}"));
         }
         Ok(summary)
     }

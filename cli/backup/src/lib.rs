@@ -43,6 +43,8 @@ pub use crate::repository::Repository;
 
 /// Streams that are read or written at a time. A server sends eight cuts at most.
 const CONCURRENT_STREAMS: usize = 4;
+/// The most consumers or streams that a message names.
+const NAMES_SHOWN: usize = 10;
 
 /// Shows how far a command has come, in messages.
 pub trait Progress: Sync {

@@ -1,36 +1,20 @@
 //! Recognizes the backups of a cluster that was lost, and whose applications have created their streams again. The timer goes on
 //! making them, so the latest is not the one that the operator wants.
 
+use std::collections::BTreeMap;
+
 use futures::StreamExt as _;
 
 use crate::error::usable;
-use crate::format::{Manifest, StreamEntry};
+use crate::format::{Manifest, StreamEntry, family_name};
 use crate::repository::CONCURRENT_REQUESTS;
-use crate::{Error, Repository};
+use crate::{Error, NAMES_SHOWN, Repository};
 
 /// What a backup lacks of an earlier one.
 pub(crate) struct Loss {
     /// The id of the earlier one.
     pub(crate) last_good: String,
     pub(crate) description: String,
-}
-
-/// How much a new cluster must lack for a loss.
-#[derive(Clone, Copy)]
-pub(crate) enum Extent {
-    /// Any message. That suits a prune, which would delete the last copy.
-    Any,
-    /// More than twice as many messages as it has, so that the operator probably wants the old cluster.
-    Most,
-}
-
-impl Extent {
-    fn is_reached(self, lost: u64, has: u64) -> bool {
-        match self {
-            Self::Any => lost > 0,
-            Self::Most => lost / 2 > has,
-        }
-    }
 }
 
 /// What the backups before the latest show.
@@ -64,7 +48,6 @@ pub(crate) async fn replaced_by(
 pub(crate) async fn before(
     repository: &Repository,
     latest: &Manifest,
-    extent: Extent,
     selects: impl Fn(&str, &str) -> bool + Copy,
 ) -> Result<Search, Error> {
     let (mut ids, mut search) = (repository.ids().await?, Search::default());
@@ -86,8 +69,8 @@ pub(crate) async fn before(
         // What lies between two backups of one cluster is of that cluster too.
         let unread = skipped.take().filter(|_| earlier.cluster != next.cluster);
         search.unread = search.unread.or(unread);
-        if between(repository, &earlier, &next, extent, selects).await?.is_some()
-            && let Some(loss) = between(repository, &earlier, latest, extent, selects).await?
+        if between(repository, &earlier, &next, selects).await?.is_some()
+            && let Some(loss) = between(repository, &earlier, latest, selects).await?
         {
             return Ok(Search { loss: Some(loss), ..search });
         }
@@ -96,35 +79,40 @@ pub(crate) async fn before(
     Ok(Search { loss: None, unread: search.unread.or(skipped) })
 }
 
-/// The loss, if `later` is of another cluster and lacks streams to that extent.
-/// A stream that was restored or has changed sites is the same stream, whatever its size.
+/// The loss, if `later` is of another cluster and lacks a stream that had messages. What the new cluster has stored since does not
+/// make up for that. A stream that was restored or has changed sites is the same stream, whatever its size.
 pub(crate) async fn between(
     repository: &Repository,
     earlier: &Manifest,
     later: &Manifest,
-    extent: Extent,
-    selects: impl Fn(&str, &str) -> bool + Copy,
+    selects: impl Fn(&str, &str) -> bool,
 ) -> Result<Option<Loss>, Error> {
-    let count = |manifest: &Manifest| {
-        selected(manifest, selects).iter().map(|(_, stream)| stream.messages).sum::<u64>()
-    };
-    let (mut lost, has) = (count(earlier), count(later));
-    if earlier.cluster == later.cluster || !extent.is_reached(lost, has) {
+    if earlier.cluster == later.cluster {
         return Ok(None);
     }
-    for (account, old) in selected(earlier, selects) {
+    let (tags, mut lost) = (earlier.name_tags(), BTreeMap::<String, u64>::new());
+    for (account, old) in selected(earlier, selects).into_iter().filter(|(_, old)| old.messages > 0) {
         if let Some(new) = later.account(account).and_then(|account| account.stream(&old.name))
             && let Some(at) = born(repository, old).await?
             && born(repository, new).await? == Some(at)
         {
-            lost -= old.messages;
+            continue;
         }
+        let account = tags.get(account).map_or(account, String::as_str);
+        *lost.entry(format!("{account}/{}", family_name(&old.name))).or_default() += old.messages;
     }
+    if lost.is_empty() {
+        return Ok(None);
+    }
+    let shown = lost.iter().take(NAMES_SHOWN).map(|(stream, messages)| format!("{messages} in {stream}"));
+    let more =
+        (lost.len() > NAMES_SHOWN).then(|| format!("and those of {} more streams", lost.len() - NAMES_SHOWN));
     let (id, last_good) = (later.id(), earlier.id());
     let description = format!(
-        "backup {id} is of a new cluster, and lacks streams that have {lost} messages in backup {last_good}, while it has {has}"
+        "backup {id} is of a new cluster, and lacks the messages of the lost cluster's backup {last_good}: {}",
+        Vec::from_iter(shown.chain(more)).join(", ")
     );
-    Ok(extent.is_reached(lost, has).then_some(Loss { last_good, description }))
+    Ok(Some(Loss { last_good, description }))
 }
 
 fn selected(manifest: &Manifest, selects: impl Fn(&str, &str) -> bool) -> Vec<(&str, &StreamEntry)> {

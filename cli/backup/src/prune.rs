@@ -252,7 +252,7 @@ async fn select(repository: &Repository, options: &Options, findings: &Findings)
         // A cluster may have been lost again before the first loss was made up for.
         while let Some(id) = latest {
             let manifest = repository.manifest(&id).await?;
-            let search = loss::before(repository, &manifest, loss::Extent::Any, |_, _| true).await?;
+            let search = loss::before(repository, &manifest, |_, _| true).await?;
             // It may be a lost cluster's last, and be readable again when the prune deletes.
             if let Some(Error::Withheld { name, .. }) = &search.unread {
                 needed.extend(ids.iter().find(|id| *name == format!("{BACKUPS}/{id}")).cloned());

@@ -237,25 +237,19 @@ impl Run<'_> {
             Ok(names) => self.selects_in(names, account, stream),
             Err(_) => self.selects(stream),
         };
-        let search =
-            loss::before(self.repository, self.point.first(), loss::Extent::Most, is_selected).await?;
+        let search = loss::before(self.repository, self.point.first(), is_selected).await?;
         if let Some(error) = search.unread {
             let latest = self.repository.choose(None).await?;
             return Err(error.advising(&format!(
                 "it may be the last backup of a lost cluster, so to go on without it, name a backup with --backup; the latest is {latest}"
             )));
         }
-        if let Some(loss) = search.loss {
-            let advice = if self.options.until.is_some() {
-                let latest = self.repository.choose(None).await?;
-                format!(
-                    "for those streams, name that backup with --backup and leave out --until, or for the new cluster at that time, \
-                     add --backup {latest}"
-                )
-            } else {
-                "choose one of them with --backup".to_owned()
-            };
-            return Err(Error::Refused(format!("{}; {advice}", loss.description)));
+        if let Some(loss::Loss { description, last_good }) = search.loss {
+            let latest = self.repository.choose(None).await?;
+            let without_time = if self.options.until.is_some() { " and leave out --until" } else { "" };
+            return Err(Error::Refused(format!(
+                "{description}; for the lost cluster, pass --backup {last_good}{without_time}, or for the new one, pass --backup {latest}"
+            )));
         }
         names
     }

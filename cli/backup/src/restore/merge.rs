@@ -21,11 +21,10 @@ use levee_protocol::time::Timestamp;
 
 use self::live::Live;
 use self::selection::{Selection, Skipped};
-use super::readers::NAMES_SHOWN;
 use super::saved::Saved;
 use super::{Action, Outcome, Planned, Report, Restored, Run, keep, salvage};
 use crate::cluster::Api;
-use crate::{Error, Omission, format};
+use crate::{Error, NAMES_SHOWN, Omission, format};
 
 /// The merge of a stream or of one of its partitions.
 struct Part {

@@ -14,10 +14,7 @@ use super::plan::Plan;
 use super::saved::Saved;
 use crate::cluster::Api;
 use crate::repository::CONCURRENT_REQUESTS;
-use crate::{Error, Progress};
-
-/// The most consumers that a notice names.
-pub(super) const NAMES_SHOWN: usize = 10;
+use crate::{Error, NAMES_SHOWN, Progress};
 
 /// The readers' consumers of the stream that `restored` replaces.
 pub(super) async fn of_replaced(
