@@ -52,7 +52,13 @@ pub(crate) struct Ran {
 
 /// One server, a client in `A`, and an empty directory for backups by the system account.
 pub(crate) async fn single() -> Result<(Cluster, Client, Backups)> {
-    let cluster = Cluster::with(Setup { nodes: 1, extra: ACCOUNTS.to_owned(), ..Setup::default() }).await?;
+    single_with("").await
+}
+
+/// Like [`single`], with more lines in the configuration.
+pub(crate) async fn single_with(lines: &str) -> Result<(Cluster, Client, Backups)> {
+    let cluster =
+        Cluster::with(Setup { nodes: 1, extra: format!("{ACCOUNTS}{lines}"), ..Setup::default() }).await?;
     let (client, backups) = (cluster.any_client().await?, Backups::new(ObjectStore::directory()?, &cluster));
     Ok((cluster, client, backups))
 }
@@ -214,6 +220,36 @@ pub(crate) async fn fill(client: &Client, subject: &str, mebibytes: usize) -> Re
         publish(client, subject, &client.new_inbox(), payload).await?;
     }
     Ok(())
+}
+
+/// Publishes subjects and payloads in their order, with many in flight and their positions as ids. Returns the number of duplicates.
+pub(crate) async fn publish_all(client: &Client, messages: &[(String, String)]) -> Result<usize> {
+    let (js, mut duplicates) = (async_nats::jetstream::new(client.clone()), 0);
+    for window in Vec::from_iter(messages.iter().enumerate()).chunks(1000) {
+        let mut acks = Vec::new();
+        for (id, (subject, payload)) in window {
+            let mut headers = HeaderMap::new();
+            headers.insert("Nats-Msg-Id", id.to_string());
+            acks.push(js.publish_with_headers(subject.clone(), headers, payload.clone().into()).await?);
+        }
+        for ack in acks {
+            duplicates += usize::from(ack.await?.duplicate);
+        }
+    }
+    Ok(duplicates)
+}
+
+/// 5,000 numbered messages for the stream `S`: 2,500 tiny ones, and then 2,500 of up to 2,000 bytes, among which five have `largest`.
+pub(crate) fn mixed_messages(largest: usize) -> Vec<(String, String)> {
+    let message = |number: usize| {
+        let bytes = match number {
+            ..2500 => 5,
+            _ if number.is_multiple_of(500) => largest,
+            _ => 5 + number * 37 % 1995,
+        };
+        (format!("S.{}", number % 7), format!("{number:05}{}", ".".repeat(bytes - 5)))
+    };
+    (0..5000).map(message).collect()
 }
 
 /// Creates the durable consumer `c` if it does not exist, takes a message, and acknowledges it unless told not to.

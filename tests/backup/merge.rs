@@ -8,7 +8,8 @@ use levee_tests::tier::ObjectStore;
 use serde_json::{Value, json};
 
 use crate::fixture::{
-    ACCOUNTS, Backups, PROBLEMS, bodies, create, fill, holds, now, publish, single, stream, take,
+    ACCOUNTS, Backups, PROBLEMS, bodies, create, holds, mixed_messages, now, publish, publish_all, single,
+    single_with, stream, take,
 };
 use crate::removals::{overflow_log, purge, store, words};
 
@@ -270,16 +271,35 @@ async fn messages_return_to_their_partitions_and_are_not_transformed_again() -> 
 
 #[tokio::test]
 async fn a_user_of_the_account_merges_more_than_fits_in_a_request() -> Result<()> {
-    let (cluster, client, mut backups) = single().await?;
+    merge_mixed_sizes(1 << 20).await
+}
+
+#[tokio::test]
+async fn a_merge_keeps_within_a_small_max_payload() -> Result<()> {
+    merge_mixed_sizes(64 << 10).await
+}
+
+async fn merge_mixed_sizes(max_payload: usize) -> Result<()> {
+    let (cluster, client, mut backups) = single_with(&format!("max_payload: {max_payload}")).await?;
     backups.connect(&cluster, "a");
     create(&client, "S", json!({})).await?;
-    fill(&client, "S.a", 3).await?;
+    let mut messages = mixed_messages(max_payload - 300);
+    // This one leaves no room for the headers of a merge.
+    messages[3001].1 = ".".repeat(max_payload - 50);
+    publish_all(&client, &messages).await?;
     backups.create().await?;
     purge(&client, json!({})).await?;
 
-    assert_eq!([merge(&backups, MERGE).await?, merge(&backups, MERGE).await?], [48, 0]);
+    for added in [4999, 0] {
+        let report =
+            backups.fails(MERGE, PROBLEMS, "beyond max_payload; a copy with --as has them: 1").await?;
+        assert_eq!(report["streams"][0]["messages"], added);
+    }
 
-    holds(&client, "S", 48).await
+    messages.remove(3001);
+    let merged = read_all(&client, "S").await?.into_iter().map(|one| (one.subject, one.body));
+    ensure!(merged.eq(messages), "the stream has other messages");
+    Ok(())
 }
 
 #[tokio::test]

@@ -14,7 +14,7 @@
 //! | `floor` | the refusal of a cluster that is too old |
 //! | `lists` | lists that take several pages |
 //! | `configs` | configurations as plain JSON, with the fields that Levee does not know |
-//! | `payload` | the largest request that a connection takes |
+//! | `payload` | the largest request that a connection takes, and how many items fit in it |
 //! | `publish` | publishes with a header block that is sent as it is, and their PubAcks |
 //! | `remedy` | what to do about a failure to connect |
 //! | [`republish`] | the rules for storing a message a second time |
@@ -43,7 +43,7 @@ use levee_protocol::api::{Call, Target};
 pub use crate::denials::Denials;
 pub use crate::error::Error;
 pub use crate::floor::{BelowFloor, require_floor};
-pub use crate::payload::largest_payload;
+pub use crate::payload::{fitting_count, largest_payload};
 pub use crate::publish::{header_map, pub_ack};
 pub use crate::remedy::with_remedy;
 

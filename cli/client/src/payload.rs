@@ -1,4 +1,4 @@
-//! The size limit of an account or a user. It comes in a later `INFO`, which async-nats ignores, so it is found by trying.
+//! The size limit of a request.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -17,6 +17,8 @@ impl Client {
     }
 }
 
+/// Finds the limit of an account or a user, which the first `INFO` lacks.
+///
 /// Halves `bytes` until the server no longer closes the connection for a `request` of that size, which must change nothing.
 /// `None` if it keeps closing it.
 pub async fn largest_payload<F: Future>(
@@ -41,4 +43,15 @@ pub async fn largest_payload<F: Future>(
             return None;
         }
     }
+}
+
+/// How many of the first `items` to send in one request. It halves their number until they fit, and is 0 if the first alone does not.
+///
+/// `fits` should measure the encoded request, because a sum of the items' sizes misses what the encoding adds.
+pub fn fitting_count<T>(items: &[T], fits: impl Fn(&[T]) -> bool) -> usize {
+    let mut count = items.len();
+    while count > 0 && !fits(&items[..count]) {
+        count /= 2;
+    }
+    count
 }

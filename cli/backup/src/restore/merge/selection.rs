@@ -32,7 +32,7 @@ const MESSAGES_MAX: u64 = 10_000_000;
 pub(super) struct Selection {
     /// The messages, by their sequences in the backup.
     pub(super) seqs: Runs,
-    /// The size of the largest in a request.
+    /// The size of the largest, with the header that it gets.
     pub(super) largest: usize,
     /// How many others the stream lacks, by the reason why they stay out.
     pub(super) skipped: BTreeMap<Skipped, u64>,

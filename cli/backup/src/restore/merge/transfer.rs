@@ -4,10 +4,11 @@
 
 use std::collections::HashSet;
 
-use levee_client::republish;
-use levee_protocol::api::backup::{MERGED_MAX, MergedMessage};
-use levee_protocol::api::call;
-use levee_protocol::record::{BlockBuilder, RecordRef};
+use levee_client::{fitting_count, republish};
+use levee_protocol::api::backup::{MERGED_MAX, Merged, MergedMessage};
+use levee_protocol::api::{Call, call};
+use levee_protocol::ids::Seq;
+use levee_protocol::record::{BlockBuilder, Record, RecordRef};
 use levee_protocol::time::Timestamp;
 
 use super::Part;
@@ -19,10 +20,8 @@ use crate::repository::records;
 use crate::restore::Run;
 use crate::{Error, Progress};
 
-/// A request is closed at this size.
+/// The size limit of a request, unless a message needs more.
 const REQUEST_BYTES: usize = 1 << 20;
-/// More than a block adds to a message.
-const BLOCK_OVERHEAD_BYTES: usize = 128;
 
 /// What a merge has done in one stream or partition.
 #[derive(Default)]
@@ -40,16 +39,22 @@ impl Transferred {
     }
 }
 
+struct Queued {
+    /// With the header that it gets.
+    message: Record,
+    has_key: bool,
+}
+
 struct Transfer<'a> {
     api: &'a Api,
     progress: &'a dyn Progress,
     live: Live,
     keys: Keys,
     payload_max: usize,
-    /// The next request, and the key of each of its messages that has one.
-    block: BlockBuilder,
-    block_keys: Vec<Option<Box<[u8]>>>,
-    /// The same keys, as a set.
+    /// The messages to send next, and about how large they are.
+    queue: Vec<Queued>,
+    queued_bytes: usize,
+    /// The keys of those messages.
     pending: HashSet<Box<[u8]>>,
     too_large: u64,
     done: Transferred,
@@ -71,9 +76,9 @@ impl Run<'_> {
             progress: self.progress,
             keys: Keys::of(&live.config),
             live,
-            payload_max: api.payload_max(REQUEST_BYTES.max(selection.largest + BLOCK_OVERHEAD_BYTES)).await?,
-            block: BlockBuilder::default(),
-            block_keys: Vec::new(),
+            payload_max: api.payload_max(REQUEST_BYTES.max(2 * selection.largest)).await?,
+            queue: Vec::new(),
+            queued_bytes: 0,
             pending: HashSet::new(),
             too_large: 0,
             done: Transferred::default(),
@@ -115,39 +120,55 @@ impl Transfer<'_> {
         }
         let last_of_key = key.map(|key| self.live.keys.get(key).map_or(0, |key| key.last_seq));
         let header = message::header(Origin::of(seq, record), record, &self.live, last_of_key);
-        let bytes = RecordRef { header: &header, ..record }.framed_bytes() + BLOCK_OVERHEAD_BYTES;
-        if bytes > self.payload_max {
-            self.too_large += 1;
-            return Ok(());
-        }
-        if self.block.bytes() + bytes > self.payload_max || self.block.len() == MERGED_MAX {
+        let returned = RecordRef { header: &header, ..record };
+        if self.queued_bytes + returned.framed_bytes() > self.payload_max || self.queue.len() == MERGED_MAX {
             self.flush().await?;
         }
-        self.block.push(record.subject, &header, record.payload);
-        self.block_keys.push(key.map(Box::from));
+        self.queued_bytes += returned.framed_bytes();
+        self.queue.push(Queued { message: returned.copied(Seq(seq)), has_key: key.is_some() });
         self.pending.extend(key.map(Box::from));
         Ok(())
     }
 
+    /// Sends the queue. That may take several requests, because a block is larger than its messages.
     async fn flush(&mut self) -> Result<(), Error> {
-        if self.block.is_empty() {
-            return Ok(());
-        }
-        let (block, keys) = (std::mem::take(&mut self.block), std::mem::take(&mut self.block_keys));
+        let queue = std::mem::take(&mut self.queue);
+        self.queued_bytes = 0;
         self.pending.clear();
-        let call = call::backup_merge(&self.live.config.name, &block.finish(Timestamp(0)));
-        let outcomes = self.api.call_once(&call).await?.messages;
-        if outcomes.len() != keys.len() {
+        let mut rest = queue.as_slice();
+        while !rest.is_empty() {
+            let count = fitting_count(rest, |messages| self.request(messages).body.len() <= self.payload_max);
+            if count == 0 {
+                self.too_large += 1;
+            } else {
+                self.send(&rest[..count]).await?;
+            }
+            rest = &rest[count.max(1)..];
+        }
+        Ok(())
+    }
+
+    fn request(&self, messages: &[Queued]) -> Call<Merged> {
+        let mut block = BlockBuilder::default();
+        for Queued { message, .. } in messages {
+            block.push(&message.subject, &message.header, &message.payload);
+        }
+        call::backup_merge(&self.live.config.name, &block.finish(Timestamp(0)))
+    }
+
+    async fn send(&mut self, messages: &[Queued]) -> Result<(), Error> {
+        let outcomes = self.api.call_once(&self.request(messages)).await?.messages;
+        if outcomes.len() != messages.len() {
             return Err(Error::malformed("a merge has no outcome for some messages"));
         }
-        self.progress.advance(keys.len() as u64);
+        self.progress.advance(messages.len() as u64);
         let mut failure = None;
-        for (outcome, key) in outcomes.into_iter().zip(keys) {
+        for (outcome, Queued { message, has_key }) in outcomes.into_iter().zip(messages) {
             match outcome {
                 MergedMessage::Stored(seq) => {
                     self.done.added += 1;
-                    if let Some(key) = key {
-                        self.live.keys.entry(key).or_default().last_seq = seq;
+                    if *has_key {
+                        self.live.keys.entry(message.subject[..].into()).or_default().last_seq = seq;
                     }
                 }
                 MergedMessage::Rejected(error) if republish::has_met_newer_value(&error) => {
