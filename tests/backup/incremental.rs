@@ -9,7 +9,8 @@ use serde_json::{Value, json};
 use tokio::process::Command;
 
 use crate::fixture::{
-    ACCOUNTS, Backups, PROBLEMS, Ran, check, contents, create, fill, publish, single, stream, take,
+    ACCOUNTS, Backups, PROBLEMS, Ran, check, contents, create, fill, publish, single, single_with, stream,
+    take,
 };
 
 #[tokio::test]
@@ -156,4 +157,25 @@ async fn the_backup_of_a_copied_store_is_no_base_for_the_original() -> Result<()
 
     backups.ok("restore --overwrite --no-gap").await?;
     check(&client, "S", &expected).await
+}
+
+#[tokio::test]
+async fn a_backup_builds_on_more_segments_than_its_request_can_list() -> Result<()> {
+    let (_cluster, client, mut backups) = single_with("max_payload: 200").await?;
+    create(&client, "S", json!({})).await?;
+    for number in 1..=25 {
+        publish(&client, "S.a", &number.to_string(), number.to_string()).await?;
+        backups.create().await?;
+    }
+    for seq in [2, 24] {
+        stream(&client, "MSG.DELETE", "S", json!({ "seq": seq, "no_erase": true })).await?;
+    }
+
+    let created = backups.run("create").await?;
+
+    ensure!(created.code == Some(0) && !created.errors.contains("read in full"), "{created:?}");
+    let (cluster, restored, _) = single().await?;
+    backups.connect(&cluster, "sys");
+    backups.ok("restore --no-gap").await?;
+    check(&restored, "S", &contents(&client, "S").await?).await
 }

@@ -180,6 +180,11 @@ impl Api {
         found.await.ok_or(Error::Disconnected)
     }
 
+    /// Whether the server has announced that it takes a request with this body.
+    pub(crate) fn takes(&self, body: &[u8]) -> bool {
+        body.len() <= self.transport.max_payload()
+    }
+
     pub(crate) const fn retries(&self) -> Retries<'_> {
         Retries { api: self, deadline: None }
     }

@@ -35,15 +35,18 @@ impl<'a> Cut<'a> {
         id: u64,
         base: Option<Base>,
     ) -> Result<(Self, Beginning), Error> {
-        let request =
-            ReadRequest { reader, cut: id, page: 0, base, takes_uncommitted: true, takes_sweeps: true };
-        let mut cut = Self { api, stream, request };
+        let mut cut = Self { api, stream, request: first_request(reader, id, base) };
         let response = cut.next_response().await?;
         let mut page = Page::from_response(&response)?;
         let head = page.head.take().ok_or_else(|| Error::malformed("the cut has no head"))?;
         let (removals, erasures) =
             (RemovalLog::from_response(&response)?, ErasureList::from_response(&response)?);
         Ok((cut, Beginning { head, removals, erasures, page }))
+    }
+
+    /// Whether the request of [`Self::begin`] is within `max_payload`.
+    pub(crate) fn can_begin(api: &Api, stream: &str, reader: String, id: u64, base: Option<Base>) -> bool {
+        api.takes(&call::backup_read(stream, &first_request(reader, id, base)).1)
     }
 
     pub(crate) async fn next_page(&mut self) -> Result<Page, Error> {
@@ -55,6 +58,10 @@ impl<'a> Cut<'a> {
         (self.request.page, self.request.base) = (self.request.page + 1, None);
         self.api.request(&target, body).await
     }
+}
+
+const fn first_request(reader: String, id: u64, base: Option<Base>) -> ReadRequest {
+    ReadRequest { reader, cut: id, page: 0, base, takes_uncommitted: true, takes_sweeps: true }
 }
 
 /// Visits the messages of a page, with their sequences.

@@ -99,8 +99,7 @@ impl Capture<'_> {
 
     /// False if the base and the cut do not add up to the stream, or the base proves damaged.
     async fn read_cut(&mut self, id: u64, captured: &mut CaptureProgress) -> Result<bool, Error> {
-        let (repository, group) =
-            (self.repository, self.state.index.segments.len().div_ceil(RANGES_MAX).max(1));
+        let (repository, group) = (self.repository, self.segments_per_range(id));
         let base = base_of(&self.state.index, group);
         let (mut cut, Beginning { head, removals, erasures, page }) =
             Cut::begin(self.api, self.stream, repository.reader(), id, base).await?;
@@ -131,6 +130,19 @@ impl Capture<'_> {
         );
         index.through = index.head.last_seq;
         Ok(index.messages() == index.head.messages && usable(scrub(repository, index).await)?.is_some())
+    }
+
+    /// Each backup adds a segment, so the base of an old stream has to group them to fit in its request.
+    fn segments_per_range(&self, id: u64) -> usize {
+        let index = &self.state.index;
+        let fits = |group| {
+            Cut::can_begin(self.api, self.stream, self.repository.reader(), id, base_of(index, group))
+        };
+        let mut group = index.segments.len().div_ceil(RANGES_MAX).max(1);
+        while group < index.segments.len() && !fits(group) {
+            group *= 2;
+        }
+        group
     }
 
     /// Takes the pages before the messages. Returns the first of the others.
