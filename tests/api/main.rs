@@ -143,6 +143,7 @@ claims! {
     }
     redrive {
         an_interrupted_redrive_resumes,
+        a_dead_letter_that_no_longer_fits_does_not_hold_up_the_others,
     }
     reads {
         messages_are_read_by_sequence_and_by_subject,

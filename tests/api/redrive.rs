@@ -1,4 +1,4 @@
-//! `levee redrive` resumes after being interrupted or killed. Levee only.
+//! `levee redrive` gets through all dead letters, also after being interrupted or killed. Levee only.
 
 use std::collections::BTreeMap;
 use std::process::{Output, Stdio};
@@ -7,17 +7,18 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use async_nats::jetstream::AckKind;
 use async_nats::jetstream::consumer::pull;
-use async_nats::jetstream::stream::RetentionPolicy;
+use async_nats::jetstream::stream::{Config, RetentionPolicy};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use levee_tests::client::read_all;
+use levee_tests::tools::output_with_status;
 use levee_tests::wait::{PATIENCE, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::dead_letters::{holds, homes, worker};
-use crate::fixture::{Ground, Home, settle, take_within};
+use crate::fixture::{Ground, Home, settle, take, take_within};
 
 const LETTERS: u64 = 500;
 /// Each dead letter takes three requests, so no machine finishes the redrive before it is interrupted.
@@ -137,5 +138,50 @@ pub(crate) async fn an_interrupted_redrive_resumes(ground: &Ground) -> Result<()
     }
     let expected: BTreeMap<String, u64> = (1..=LETTERS).map(|number| (number.to_string(), 2)).collect();
     assert_eq!(times, expected, "each came back once");
+    Ok(())
+}
+
+pub(crate) async fn a_dead_letter_that_no_longer_fits_does_not_hold_up_the_others(
+    ground: &Ground,
+) -> Result<()> {
+    let Some((home, dead)) = homes(ground, "LARGE", RetentionPolicy::WorkQueue).await? else { return Ok(()) };
+    let max_payload = home.client.max_payload();
+    let jobs = [max_payload, 2000, max_payload - 1000, 1].map(|bytes| ".".repeat(bytes));
+    let config = pull::Config { max_deliver: 1, ack_wait: PATIENCE, ..worker(&dead) };
+    let consumer = home.pull(config).await?;
+    for (letters, job) in (1..).zip(&jobs) {
+        home.js.publish(home.subject("a"), job.clone().into()).await?.await?;
+        settle(&take(&consumer, 1).await?[0], AckKind::Term).await?;
+        holds(&dead, letters).await?;
+    }
+    holds(&home, 0).await?;
+    let redrive = async |flags: &[&str]| {
+        let mut command = tokio::process::Command::new(ground.cluster.program().path());
+        command.args(["redrive", &dead.name, "--server", &ground.cluster.node(0).url()]).args(flags);
+        tally(
+            output_with_status(&mut command, 3)
+                .await?
+                .lines()
+                .find(|line| line.contains(" redriven, "))
+                .context("no summary")?
+                .as_bytes(),
+        )
+    };
+    let limit_to = async |max_message_size| {
+        home.js.update_stream(Config { max_message_size, ..home.stream.get_info().await?.config }).await?;
+        anyhow::Ok(())
+    };
+
+    assert_eq!(redrive(&["--dry-run"]).await?, [3, 0, 1]);
+    limit_to(2000).await?;
+    assert_eq!(redrive(&[]).await?, [1, 0, 3]);
+    limit_to(-1).await?;
+    assert_eq!(redrive(&[]).await?, [2, 0, 1]);
+
+    for (stream, expected) in [(&home, &[3, 1, 2][..]), (&dead, &[0])] {
+        let found = read_all(&home.client, &stream.name).await?;
+        let is_equal = found.iter().map(|one| &one.body).eq(expected.iter().map(|job| &jobs[*job]));
+        ensure!(is_equal, "{} has other messages", stream.name);
+    }
     Ok(())
 }

@@ -94,6 +94,10 @@ impl Access for User {
         }
     }
 
+    fn max_payload(&self) -> usize {
+        self.client.nats().max_payload()
+    }
+
     async fn call<R>(&self, call: Call<R>, step: &str) -> anyhow::Result<R> {
         self.client.call(call).await.with_context(|| step.to_owned())
     }

@@ -87,6 +87,9 @@ pub enum Skip {
     /// Its publish was a duplicate of a message that may be gone.
     #[error("its earlier copy cannot be read: {0}")]
     CopyIsUnreadable(String),
+    /// The original was near this limit.
+    #[error("with the headers that a redrive adds, it exceeds {0}")]
+    TooLarge(&'static str),
     /// A client's WebSocket connection cannot send it unchanged.
     #[error("its subject or headers are not UTF-8, so it needs a nats:// or tls:// server")]
     NotText,

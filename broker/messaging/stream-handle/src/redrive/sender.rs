@@ -38,6 +38,9 @@ pub trait Access {
     /// JetStream's error code, if that is the cause of an error, and the cause in words.
     fn cause(error: &Self::Error) -> (Option<u16>, String);
 
+    /// The size limit of a message with its headers.
+    fn max_payload(&self) -> usize;
+
     /// Sends a management request. `step` says what it is for.
     fn call<R>(&self, call: Call<R>, step: &str) -> impl Future<Output = Result<R, Self::Error>>;
 
@@ -233,6 +236,9 @@ impl<A: Access> Sender<A> {
             }
         }
         let header = letter.header(id, origin);
+        if header.len() + payload.len() > self.access.max_payload() {
+            return Ok(Outcome::Skipped(Skip::TooLarge("max_payload").to_string()));
+        }
         let skip = match self.access.publish(letter, origin, header, payload).await {
             Ok(Published::Stored) => return Ok(Outcome::Sent),
             // A stream remembers the id of a message that its limits have removed, so a duplicate does not prove that there is a copy.
@@ -253,10 +259,11 @@ impl<A: Access> Sender<A> {
                 names.streams.is_empty().then_some(Skip::NoStream(request.subject)).ok_or(error)?
             }
             Ok(Published::Skipped(skip)) => skip,
-            Err(error) if A::cause(&error).0 == Some(code::STREAM_NOT_MATCH) => {
-                Skip::OtherStream(letter.subject_text())
-            }
-            Err(error) => return Err(error),
+            Err(error) => match A::cause(&error).0 {
+                Some(code::STREAM_NOT_MATCH) => Skip::OtherStream(letter.subject_text()),
+                Some(code::MESSAGE_EXCEEDS_MAXIMUM) => Skip::TooLarge("its stream's max_msg_size"),
+                _ => return Err(error),
+            },
         };
         Ok(Outcome::Skipped(skip.to_string()))
     }

@@ -122,6 +122,10 @@ impl Access for User {
         (problem.err_code, problem.detail.clone())
     }
 
+    fn max_payload(&self) -> usize {
+        self.client.max_payload
+    }
+
     async fn call<R>(&self, call: Call<R>, _: &str) -> Result<R, Problem> {
         Ok(self.client.streams.call(&call).await?)
     }
