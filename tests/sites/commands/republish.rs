@@ -13,6 +13,13 @@ use crate::stream::Stream;
 
 /// Protects east's streams, stores what `write` sends only there, promotes west, and rejoins. Returns a client of west.
 async fn diverge(sites: &mut Sites, write: impl Future<Output = Result<()>>) -> Result<Client> {
+    diverge_and_return(sites, write).await?;
+    results(&sites.east, "rejoin --from west --all --yes").await?;
+    sites.west.client().await
+}
+
+/// The steps of [`diverge`] before the rejoin.
+async fn diverge_and_return(sites: &mut Sites, write: impl Future<Output = Result<()>>) -> Result<()> {
     results(&sites.west, "protect --from east --all").await?;
     sites.west.kill()?;
     write.await?;
@@ -20,9 +27,7 @@ async fn diverge(sites: &mut Sites, write: impl Future<Output = Result<()>>) -> 
     sites.west.restart().await?;
     results(&sites.west, "promote --from east --all --yes").await?;
     sites.east.restart().await?;
-    sites.wait_for_link().await?;
-    results(&sites.east, "rejoin --from west --all --yes").await?;
-    sites.west.client().await
+    sites.wait_for_link().await
 }
 
 async fn put(client: &Client, subject: &str, value: &str, headers: &[(&'static str, &str)]) -> Result<()> {
@@ -234,5 +239,41 @@ async fn a_message_that_was_erased_meanwhile_is_published_neither_by_a_rejoin_no
     assert!(rejoined.contains("1 published, 0 already there, 1 kept, of which 1 were erased"), "{rejoined}");
     assert_row(&forced, "S", "failed", "1 were erased");
     assert_eq!(values(&sites.west.client().await?, "S").await?, ["stays"]);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn megabytes_are_published_past_a_message_that_the_added_headers_take_beyond_max_payload() -> Result<()>
+{
+    let mut sites = Sites::linked(1, 1).await?;
+    let east = sites.east.client().await?;
+    Stream::origin(&east, "S", json!({})).await?;
+    let message = |number: usize| {
+        let bytes = match number {
+            1 => east.max_payload(),
+            50 | 90 => east.max_payload() - 1000,
+            _ => 3 + number * 37 % 2000,
+        };
+        format!("{number:03}{}", ".".repeat(bytes - 3))
+    };
+    let mut messages = Vec::from_iter((0..100).map(message));
+    diverge_and_return(&mut sites, async {
+        for message in &messages {
+            put(&east, "S.a", message, &[]).await?;
+        }
+        anyhow::Ok(())
+    })
+    .await?;
+
+    let rejoined = site(&sites.east, "rejoin --from west --yes --json").await?.json()?.to_string();
+    let plan = site(&sites.west, "republish --from east --all --dry-run --json").await?.json()?;
+    let printed = site(&sites.west, "republish --from east --all --yes").await?.failure()?;
+
+    assert!(rejoined.contains("99 published, 0 already there, 1 kept"), "{rejoined}");
+    assert_row(&plan, "S", "planned", "0 would be published, 0 already there, 1 kept");
+    assert!(printed.contains("it exceeds max_payload"), "{printed}");
+    let kept = [messages.remove(1)];
+    ensure!(values(&sites.west.client().await?, "S").await? == messages, "the stream has other messages");
+    ensure!(values(&sites.east.client().await?, "S_DIVERGED_1").await? == kept, "others are kept");
     Ok(())
 }

@@ -280,10 +280,13 @@ impl<'a> Transfer<'a> {
                 (stream, last_of_key) = (source.former, Some(last.map_or(0, |last| last.seq.0)));
             }
         }
+        let header = rules::header(message, id, stream, last_of_key);
+        if header.len() + message.payload.len() > self.side.client.nats().max_payload() {
+            return Ok(Fate::Kept("with the added headers, it exceeds max_payload"));
+        }
         if self.command.options.dry_run {
             return Ok(Fate::Published);
         }
-        let header = rules::header(message, id, stream, last_of_key);
         let subject = match self.route {
             Route::Direct => message.subject.to_vec(),
             Route::Link if str::from_utf8(&message.subject).is_err() => {
