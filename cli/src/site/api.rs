@@ -208,7 +208,7 @@ impl Api {
     /// Sends an idempotent request. It is retried through elections and reconnects for as long as `--timeout`, and at least
     /// once.
     pub(super) async fn call<R>(&self, call: Call<R>) -> Result<R> {
-        let call = if self.account.is_empty() { call } else { call.in_account(&self.account, &self.remote) };
+        let call = self.addressed(call);
         let (started, mut is_retry) = (Instant::now(), false);
         loop {
             match self.client.call(call.clone()).await {
@@ -219,6 +219,15 @@ impl Api {
             is_retry = true;
             tokio::time::sleep(RETRY_PAUSE).await;
         }
+    }
+
+    /// Whether a request is within `max_payload`.
+    pub(super) fn takes<R>(&self, call: Call<R>) -> bool {
+        self.addressed(call).body.len() <= self.client.nats().max_payload()
+    }
+
+    fn addressed<R>(&self, call: Call<R>) -> Call<R> {
+        if self.account.is_empty() { call } else { call.in_account(&self.account, &self.remote) }
     }
 
     fn explain(&self, error: Error, target: &Target) -> anyhow::Error {

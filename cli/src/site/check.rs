@@ -3,15 +3,13 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result};
+use levee_client::fitting_count;
 use levee_protocol::api::site::outlook::Outlook;
 use levee_protocol::api::site::{CHECK_STREAMS_MAX, CheckRequest, Conflict, ConflictKind};
 use levee_protocol::api::{StreamConfig, call};
 
 use crate::site::api::Snapshot;
 use crate::site::resources::Resources;
-
-/// Half of the default limit of a message.
-const REQUEST_BYTES_MAX: usize = 512 << 10;
 
 /// The conflicts of the streams that were checked.
 #[derive(Default)]
@@ -42,11 +40,8 @@ impl Findings {
         let loss_of = |name: &str| here.streams.get(name)?.origin_loss;
         let mut names = names.to_vec();
         names.sort_by_key(|name| loss_of(name).is_some());
-        let mut findings = Self::collect(
-            here,
-            pages(&names).map(|promote| CheckRequest { promote, ..request(from, failover) }),
-        )
-        .await?;
+        let check = |names: &[&str]| CheckRequest { promote: owned(names), ..request(from, failover) };
+        let mut findings = Self::collect(here, &names, check).await?;
         for name in names {
             if let Some(loss) = loss_of(name).filter(|_| !findings.has(name, ConflictKind::OriginLost)) {
                 findings.add(Conflict::new(name, ConflictKind::OriginLost, loss.describe(from)));
@@ -71,22 +66,12 @@ impl Findings {
         configs: Vec<StreamConfig>,
         replicas: Option<i32>,
     ) -> Result<Self> {
-        let (mut requests, mut bytes) = (Vec::<CheckRequest>::new(), 0);
-        for config in configs {
-            let size = serde_json::to_vec(&config)?.len();
-            bytes += size;
-            if bytes > REQUEST_BYTES_MAX
-                || requests.last().is_none_or(|last| last.protect.len() == CHECK_STREAMS_MAX)
-            {
-                requests.push(CheckRequest {
-                    replicas: replicas.unwrap_or(0),
-                    ..request(from, Failover::Unplanned)
-                });
-                bytes = size;
-            }
-            requests.last_mut().into_iter().for_each(|last| last.protect.push(config.clone()));
-        }
-        Self::collect(here, requests).await
+        let check = |configs: &[StreamConfig]| CheckRequest {
+            protect: configs.to_vec(),
+            replicas: replicas.unwrap_or(0),
+            ..request(from, Failover::Unplanned)
+        };
+        Self::collect(here, &configs, check).await
     }
 
     /// Whether these origins in `there` could become standbys of `site`.
@@ -96,8 +81,8 @@ impl Findings {
         names: &[&str],
         failover: Failover,
     ) -> Result<Self> {
-        let requests = pages(names).map(|rejoin| CheckRequest { rejoin, ..request(site, failover) });
-        Self::collect(there, requests).await
+        Self::collect(there, names, |names| CheckRequest { rejoin: owned(names), ..request(site, failover) })
+            .await
     }
 
     /// Adds a note for each stream whose settings will differ in `site`.
@@ -107,10 +92,20 @@ impl Findings {
         }
     }
 
-    async fn collect(at: &Snapshot, requests: impl IntoIterator<Item = CheckRequest>) -> Result<Self> {
-        let mut findings = Self::default();
-        for request in requests {
-            let checked = at.api.call(call::site_outlook(&request)).await;
+    /// Checks the streams in one request, or in several if they exceed its limits.
+    async fn collect<T>(
+        at: &Snapshot,
+        mut streams: &[T],
+        check: impl Fn(&[T]) -> CheckRequest,
+    ) -> Result<Self> {
+        let (mut findings, request) = (Self::default(), |streams: &[T]| call::site_outlook(&check(streams)));
+        while !streams.is_empty() {
+            let most = &streams[..streams.len().min(CHECK_STREAMS_MAX)];
+            // A stream that does not fit alone gets the connection's error.
+            let (next, rest) =
+                streams.split_at(fitting_count(most, |some| at.api.takes(request(some))).max(1));
+            streams = rest;
+            let checked = at.api.call(request(next)).await;
             let Outlook { conflicts, differences } =
                 checked.with_context(|| format!("check the streams in {}", at.name()))?;
             conflicts.into_iter().for_each(|conflict| findings.add(conflict));
@@ -180,8 +175,8 @@ fn request(from: &str, failover: Failover) -> CheckRequest {
     CheckRequest { from: from.to_owned(), planned: failover == Failover::Planned, ..CheckRequest::default() }
 }
 
-fn pages(names: &[&str]) -> impl Iterator<Item = Vec<String>> {
-    names.chunks(CHECK_STREAMS_MAX).map(|page| page.iter().map(|name| (*name).to_owned()).collect())
+fn owned(names: &[&str]) -> Vec<String> {
+    names.iter().map(|name| (*name).to_owned()).collect()
 }
 
 /// The gateway resources of a stream that would not continue here as they are in the other site, in one line.

@@ -1,8 +1,9 @@
 //! What stands in the way of a promotion is reported before it matters.
 
 use anyhow::{Result, ensure};
+use futures::{StreamExt as _, TryStreamExt as _};
 use levee_tests::client::{api, api_ok};
-use levee_tests::sites::Sites;
+use levee_tests::sites::{Plan, Sites};
 use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::{Value, json};
 
@@ -179,4 +180,28 @@ async fn the_status_and_the_log_name_a_new_stream_whose_name_is_taken_here() -> 
     api_ok(&west, "STREAM.DELETE.TAKEN", &Value::Null).await?;
     shows(&sites.west, "TAKEN", "role", "standby").await?;
     lists(json!([])).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_check_covers_more_streams_than_fit_in_a_page_of_the_status_or_in_a_request() -> Result<()> {
+    let mut plan = Plan::new(1, 1);
+    plan.site("west").extra.push_str("\nmax_payload: 32KB");
+    let sites = Sites::with(plan).await?;
+    sites.wait_for_link().await?;
+    let (east, west) = (sites.east.client().await?, sites.west.client().await?);
+    let names = Vec::from_iter((0..260).map(|number| format!("S{number:03}")));
+    let created = futures::stream::iter(&names)
+        .map(|name| create_with(&east, json!({ "name": name, "storage": "memory" })));
+    created.buffered(32).try_collect::<Vec<_>>().await?;
+    create_with(&west, json!({ "name": "LOCAL", "subjects": ["S000", "S259"] })).await?;
+
+    let report = failed(&sites.west, "protect --dry-run --from east --all").await?;
+
+    for name in &names {
+        match name.as_str() {
+            "S000" | "S259" => assert_row(&report, name, "failed", "overlap with those of the stream LOCAL"),
+            _ => assert_row(&report, name, "planned", ""),
+        };
+    }
+    Ok(())
 }
