@@ -1,5 +1,6 @@
 //! `levee backup`, with a real S3 server (SeaweedFS) and with a directory.
 
+mod batches;
 mod buckets;
 mod damage;
 mod disaster;

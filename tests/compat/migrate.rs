@@ -353,6 +353,39 @@ async fn a_migration_keeps_within_the_payload_limit_of_its_account() -> Result<(
 }
 
 #[tokio::test]
+async fn more_messages_removals_and_consumers_than_one_update_holds_arrive() -> Result<()> {
+    let Some(pair) =
+        Pair::start("more_messages_removals_and_consumers_than_one_update_holds_arrive", "").await?
+    else {
+        return Ok(());
+    };
+    let (source, target) = (pair.reference.client(0).await?, pair.subject.client(0).await?);
+    create(&source, json!({"name": "S", "subjects": ["s.>"]})).await?;
+    let (pairs, consumers) = (17_000, 260);
+    for _ in 0..pairs {
+        for subject in ["s.kept", "s.removed"] {
+            source.publish(subject, "".into()).await?;
+        }
+    }
+    wait_for_state(&source, "S", "messages", 2 * pairs).await?;
+    migrate(&pair.reference, &pair.subject, &["--once"]).await?.succeeded()?;
+    api_ok(&source, "STREAM.PURGE.S", &json!({"filter": "s.removed"})).await?;
+    for number in 0..consumers {
+        create_consumer(&source, "S", &format!("c{number:03}"), json!({})).await?;
+    }
+
+    migrate(&pair.reference, &pair.subject, &["--cutover", "--yes", "--idle", "0s"]).await?.succeeded()?;
+
+    let state = api_ok(&target, "STREAM.INFO.S", &json!({"subjects_filter": ">"})).await?["state"].take();
+    assert_eq!(
+        (&state["subjects"], &state["consumer_count"]),
+        (&json!({"s.kept": pairs}), &json!(consumers))
+    );
+    assert_eq!(api_ok(&target, "CONSUMER.INFO.S.c259", &Value::Null).await?["num_pending"], pairs);
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_migration_between_clusters_survives_leader_changes() -> Result<()> {
     let Some(pair) = Pair::of("a_migration_between_clusters_survives_leader_changes", 3).await? else {
         return Ok(());

@@ -141,6 +141,16 @@ async def test_through_kills_a_suspended_holder_and_a_lost_stream_leader(source,
     await load.verify(streams)
 
 
+async def test_a_backlog_of_mixed_sizes_that_fills_several_batches(source, streams, connect):
+    await streams.add()
+    payloads = [f"{n:04}".ljust(900_000 if n % 1000 == 500 else n * 37 % 1000, ".") for n in range(5000)]
+    source.append(0, payloads)
+
+    connect(**source.config, subject="in.records")
+
+    assert [payload.decode() for payload in await streams.payloads(len(payloads))] == payloads
+
+
 @mainly("redis")
 async def test_beside_another_publisher(source, streams, connect):
     await streams.add()

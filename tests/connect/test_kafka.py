@@ -250,6 +250,19 @@ async def test_the_sink_keeps_the_order_of_a_stream_whose_consumers_take_turns(k
     assert [record.key().decode() for record in records] == subjects
 
 
+async def test_the_sink_sends_a_backlog_of_mixed_sizes_that_fills_several_batches(kafka, streams, connect):
+    await streams.add()
+    topic = kafka.topic()
+    payloads = [(b"%04d" % n).ljust(900_000 if n < 6 else n * 37 % 1000, b".") for n in range(2500)]
+    for payload in payloads:
+        await streams.client.publish("in.a", payload)
+
+    connect(kafka_sink=sink(kafka, topic))
+
+    records = await asyncio.to_thread(kafka.consume, topic, lambda records: len(records) >= len(payloads))
+    assert [record.value() for record in records] == payloads
+
+
 async def test_the_sink_makes_dead_letters_of_what_kafka_refuses(kafka, streams, connect):
     await streams.add()
     topic = kafka.topic(max_message_bytes=10_000)

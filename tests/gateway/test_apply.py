@@ -447,3 +447,17 @@ async def test_an_export_gives_another_server_the_same_streams(start, new_node):
         await apply(node, exported)
         assert await configs(node) == before
         assert await node.levee("export") == exported
+
+
+async def test_more_streams_and_consumers_than_a_page_holds_are_applied_and_exported(start):
+    node, names = await start(), [f"N{number:03}" for number in range(260)]
+    streams = {name: {"storage": "memory"} for name in names}
+    streams[names[-1]]["consumers"] = {name: {"description": name} for name in names}
+
+    assert (await apply(node, json.dumps({"streams": streams}))).count(": created") == 520
+
+    exported = json.loads(await node.levee("export", "--json"))["streams"]
+    assert list(exported) == names
+    assert [consumer["description"] for consumer in exported[names[-1]]["consumers"].values()] == names
+    overlapping = await apply(node, "streams: {NEW: {subjects: [N259]}}", "--dry-run", expect=3)
+    assert "overlaps with stream N259" in overlapping

@@ -202,6 +202,22 @@ async def test_switchovers_under_load_lose_no_delivery_and_no_change(start_sites
         assert [data["id"] for _, data in await take(response, last_seq - 1)] == sent[1:]
 
 
+async def test_more_resources_than_a_page_holds_are_copied_and_checked(start_sites):
+    east, west = await start_sites()
+    hook = {"dialect": "github", "secrets": [SECRET]}
+    await east.create(ORDERS)
+    for number in range(520):
+        await east.create(f"{ORDERS}/types/t{number:03}", {"schema": {"description": f"{number:5000}"}})
+    await east.create("/v1/hooks/github", {"bus": "orders", **hook})
+    await west.create("/v1/buses/own")
+    await west.create("/v1/hooks/github", {"bus": "own", **hook})
+
+    assert "hooks/github (conflict)" in await site(west, "protect", "east", expect=3)
+
+    for number in (0, 519):
+        assert int((await west.get(f"{ORDERS}/types/t{number:03}"))["schema"]["description"]) == number
+
+
 async def test_resources_of_this_site_are_conflicts_and_are_never_overwritten(start_sites, sink):
     east, west = await start_sites()
     hook = {"dialect": "github", "secrets": [SECRET]}

@@ -144,7 +144,7 @@ async fn the_survivor_of_three_exports_what_levee_and_nats_server_restore() -> R
     skip_without!(nats_cli, nats_server);
     let mut cluster = Cluster::three().await?;
     let client = cluster.client(0).await?;
-    fill(&client, json!({ "name": "ORDERS", "num_replicas": 3 }), 40, 20_000).await?;
+    fill(&client, json!({ "name": "ORDERS", "num_replicas": 3 }), 40, 80_000).await?;
     fill(&client, json!({ "name": "KEYS", "num_replicas": 3, "max_msgs_per_subject": 1 }), 30, 10).await?;
     fill(&client, json!({ "name": "JOBS", "num_replicas": 3, "retention": "workqueue" }), 10, 10).await?;
     api_ok(&client, "STREAM.MSG.DELETE.ORDERS", &json!({ "seq": 20, "no_erase": true })).await?;
