@@ -300,6 +300,42 @@ async fn a_restore_asks_for_a_backup_until_every_lost_stream_is_back_although_th
 }
 
 #[tokio::test]
+async fn a_restore_names_each_of_two_lost_clusters_and_no_stream_that_was_deleted_after_its_restore()
+-> Result<()> {
+    let (_lost, client, mut backups) = single().await?;
+    for name in ["COMMON", "INVOICES"] {
+        create(&client, name, json!({})).await?;
+    }
+    client.request("INVOICES.a", "first".into()).await?;
+    let (first, _) = back_up(&backups).await?;
+    let (cluster, client, _) = single().await?;
+    backups.connect(&cluster, "sys");
+    for name in ["COMMON", "READINGS"] {
+        create(&client, name, json!({})).await?;
+    }
+    client.request("READINGS.a", "second".into()).await?;
+    let (second, _) = back_up(&backups).await?;
+    let (cluster, client, _) = single().await?;
+    backups.connect(&cluster, "sys");
+    create(&client, "COMMON", json!({})).await?;
+    back_up(&backups).await?;
+
+    for text in [format!("{first}: 1 in A/INVOICES;"), format!("{second}: 1 in A/READINGS;")] {
+        backups.fails("restore --overwrite --yes", 1, &text).await?;
+    }
+
+    for lost in [first, second] {
+        backups.ok(&format!("restore --overwrite --yes --backup {lost}")).await?;
+    }
+    back_up(&backups).await?;
+    stream(&client, "DELETE", "INVOICES", Value::Null).await?;
+    back_up(&backups).await?;
+    backups.ok("restore --overwrite --yes").await?;
+    assert_eq!(bodies(&client, "READINGS").await?, ["second"]);
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_restore_to_a_time_after_the_loss_of_a_cluster_asks_for_a_backup() -> Result<()> {
     let (_lost, client, mut backups) = bucket().await?;
     fill(&client, "S.a", 1).await?;

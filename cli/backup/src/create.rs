@@ -204,7 +204,7 @@ impl Run<'_> {
         finished.retain(|found| !unfinished.contains(&found.name));
         self.repository.revoke_all(finished).await?;
         self.findings.revoke(self.repository, |path| self.repository.is_known(path)).await?;
-        if let Ok(Some(loss)) = loss::between(self.repository, &self.previous, &manifest, |_, _| true).await {
+        if let Ok(Some(loss)) = loss::between(self.repository, &self.previous, &manifest).await {
             let loss::Loss { description, last_good } = loss;
             self.progress
                 .note(&format!("{description}; to get them back, restore with --backup {last_good}"));

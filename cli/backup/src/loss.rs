@@ -20,10 +20,10 @@ pub(crate) struct Loss {
 /// What the backups before the latest show.
 #[derive(Default)]
 pub(crate) struct Search {
-    /// The last loss that the readable ones show, and that no restore has made up for.
-    pub(crate) loss: Option<Loss>,
-    /// The error of the latest unreadable manifest that may be the last of a lost cluster.
-    pub(crate) unread: Option<Error>,
+    /// The losses that the readable ones show, and that no restore has made up for. The latest is first.
+    pub(crate) losses: Vec<Loss>,
+    /// The errors of the unreadable manifests that may be the last of a lost cluster. The latest is last.
+    pub(crate) unread: Vec<Error>,
 }
 
 /// Of the backups around a time, oldest first: how many are of a cluster that was replaced by then. A new cluster has run since it
@@ -44,7 +44,7 @@ pub(crate) async fn replaced_by(
     Ok(0)
 }
 
-/// Looks for a loss that lies before `latest`. `selects` takes an account and a stream.
+/// Looks for the losses that lie before `latest`. `selects` takes an account and a stream.
 pub(crate) async fn before(
     repository: &Repository,
     latest: &Manifest,
@@ -56,63 +56,116 @@ pub(crate) async fn before(
     if usable(repository.manifest(oldest).await)?.is_some_and(|oldest| oldest.cluster == latest.cluster) {
         return Ok(search);
     }
-    let reads = futures::stream::iter(ids.iter().rev()).map(|id| repository.manifest(id));
-    let (mut reads, mut next, mut skipped) = (reads.buffered(CONCURRENT_REQUESTS), latest.clone(), None);
+    let reads = futures::stream::iter(&ids).map(|id| repository.manifest(id)).buffered(CONCURRENT_REQUESTS);
+    let mut reads = reads.chain(futures::stream::iter([Ok(latest.clone())]));
+    let (mut previous, mut skipped, mut replaced) = (None::<Manifest>, None, Vec::new());
     while let Some(read) = reads.next().await {
-        let earlier = match read {
+        let manifest = match read {
             Err(error) if error.is_unusable() => {
-                skipped = skipped.or(Some(error));
+                skipped = Some(error);
                 continue;
             }
             read => read?,
         };
         // What lies between two backups of one cluster is of that cluster too.
-        let unread = skipped.take().filter(|_| earlier.cluster != next.cluster);
-        search.unread = search.unread.or(unread);
-        if between(repository, &earlier, &next, selects).await?.is_some()
-            && let Some(loss) = between(repository, &earlier, latest, selects).await?
-        {
-            return Ok(Search { loss: Some(loss), ..search });
+        let unread = skipped.take();
+        if previous.as_ref().is_none_or(|previous| previous.cluster != manifest.cluster) {
+            search.unread.extend(unread);
+            replaced.extend(previous.map(|last| Replaced::new(&last, selects)));
         }
-        next = earlier;
+        for cluster in &mut replaced {
+            cluster.forget_restored(repository, &manifest).await?;
+        }
+        previous = Some(manifest);
     }
-    Ok(Search { loss: None, unread: search.unread.or(skipped) })
+    for cluster in replaced.into_iter().rev() {
+        search.losses.extend(cluster.loss(repository, latest).await?);
+    }
+    Ok(search)
 }
 
-/// The loss, if `later` is of another cluster and lacks a stream that had messages. What the new cluster has stored since does not
-/// make up for that. A stream that was restored or has changed sites is the same stream, whatever its size.
+/// The loss, if `later` is of another cluster and lacks a stream that had messages.
 pub(crate) async fn between(
     repository: &Repository,
     earlier: &Manifest,
     later: &Manifest,
-    selects: impl Fn(&str, &str) -> bool,
 ) -> Result<Option<Loss>, Error> {
-    if earlier.cluster == later.cluster {
-        return Ok(None);
+    Replaced::new(earlier, |_, _| true).loss(repository, later).await
+}
+
+/// The last backup of a cluster that another has followed.
+struct Replaced {
+    id: String,
+    cluster: String,
+    /// Its streams with messages that no later backup is known to have.
+    streams: Vec<Missing>,
+}
+
+struct Missing {
+    account: String,
+    stream: StreamEntry,
+    /// With the account, as the operator knows it.
+    shown: String,
+}
+
+impl Replaced {
+    fn new(last: &Manifest, selects: impl Fn(&str, &str) -> bool) -> Self {
+        let tags = last.name_tags();
+        let streams = selected(last, selects).into_iter().filter(|(_, stream)| stream.messages > 0);
+        let streams = streams.map(|(account, stream)| Missing {
+            account: account.to_owned(),
+            stream: stream.clone(),
+            shown: format!(
+                "{}/{}",
+                tags.get(account).map_or(account, String::as_str),
+                family_name(&stream.name)
+            ),
+        });
+        Self { id: last.id(), cluster: last.cluster.clone(), streams: streams.collect() }
     }
-    let (tags, mut lost) = (earlier.name_tags(), BTreeMap::<String, u64>::new());
-    for (account, old) in selected(earlier, selects).into_iter().filter(|(_, old)| old.messages > 0) {
-        if let Some(new) = later.account(account).and_then(|account| account.stream(&old.name))
-            && let Some(at) = born(repository, old).await?
-            && born(repository, new).await? == Some(at)
+
+    /// A stream that is deleted after its restore is not lost. This stops at the first one that `later` lacks, because each
+    /// comparison downloads two indexes.
+    async fn forget_restored(&mut self, repository: &Repository, later: &Manifest) -> Result<(), Error> {
+        while let Some(missing) = self.streams.last()
+            && (later.cluster == self.cluster || missing.is_in(repository, later).await?)
         {
-            continue;
+            self.streams.pop();
         }
-        let account = tags.get(account).map_or(account, String::as_str);
-        *lost.entry(format!("{account}/{}", family_name(&old.name))).or_default() += old.messages;
+        Ok(())
     }
-    if lost.is_empty() {
-        return Ok(None);
+
+    async fn loss(self, repository: &Repository, later: &Manifest) -> Result<Option<Loss>, Error> {
+        let mut lost = BTreeMap::<String, u64>::new();
+        for missing in self.streams {
+            if later.cluster != self.cluster && !missing.is_in(repository, later).await? {
+                *lost.entry(missing.shown).or_default() += missing.stream.messages;
+            }
+        }
+        if lost.is_empty() {
+            return Ok(None);
+        }
+        let shown = lost.iter().take(NAMES_SHOWN).map(|(stream, messages)| format!("{messages} in {stream}"));
+        let more = (lost.len() > NAMES_SHOWN)
+            .then(|| format!("and those of {} more streams", lost.len() - NAMES_SHOWN));
+        let description = format!(
+            "backup {} is of a new cluster, and lacks the messages of the lost cluster's backup {}: {}",
+            later.id(),
+            self.id,
+            Vec::from_iter(shown.chain(more)).join(", ")
+        );
+        Ok(Some(Loss { last_good: self.id, description }))
     }
-    let shown = lost.iter().take(NAMES_SHOWN).map(|(stream, messages)| format!("{messages} in {stream}"));
-    let more =
-        (lost.len() > NAMES_SHOWN).then(|| format!("and those of {} more streams", lost.len() - NAMES_SHOWN));
-    let (id, last_good) = (later.id(), earlier.id());
-    let description = format!(
-        "backup {id} is of a new cluster, and lacks the messages of the lost cluster's backup {last_good}: {}",
-        Vec::from_iter(shown.chain(more)).join(", ")
-    );
-    Ok(Some(Loss { last_good, description }))
+}
+
+impl Missing {
+    /// A stream that was restored or has changed sites is the same stream, whatever its size. One that was created again is not.
+    async fn is_in(&self, repository: &Repository, later: &Manifest) -> Result<bool, Error> {
+        let new = later.account(&self.account).and_then(|account| account.stream(&self.stream.name));
+        let Some(new) = new else { return Ok(false) };
+        let at = born(repository, &self.stream).await?;
+        Ok(at.is_some() && born(repository, new).await? == at)
+    }
 }
 
 fn selected(manifest: &Manifest, selects: impl Fn(&str, &str) -> bool) -> Vec<(&str, &StreamEntry)> {

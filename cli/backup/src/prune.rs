@@ -248,20 +248,18 @@ async fn select(repository: &Repository, options: &Options, findings: &Findings)
     ids.retain(|id| !options.remove.contains(id));
     if options.keep_last.is_some() || options.keep_within.is_some() {
         let mut needed = last_resorts(repository, findings, &ids).await?;
-        let mut latest = ids.last().cloned();
-        // A cluster may have been lost again before the first loss was made up for.
-        while let Some(id) = latest {
-            let manifest = repository.manifest(&id).await?;
-            let search = loss::before(repository, &manifest, |_, _| true).await?;
+        if let Some(latest) = ids.last() {
+            let search = loss::before(repository, &repository.manifest(latest).await?, |_, _| true).await?;
             // It may be a lost cluster's last, and be readable again when the prune deletes.
-            if let Some(Error::Withheld { name, .. }) = &search.unread {
-                needed.extend(ids.iter().find(|id| *name == format!("{BACKUPS}/{id}")).cloned());
+            for error in &search.unread {
+                if let Error::Withheld { name, .. } = error {
+                    needed.extend(ids.iter().find(|id| *name == format!("{BACKUPS}/{id}")).cloned());
+                }
             }
-            latest = search.loss.map(|loss| loss.last_good);
-            if let Some(last_good) = &latest {
-                let until_loss = &ids[..ids.partition_point(|id| id <= last_good)];
+            for loss::Loss { last_good, .. } in search.losses {
+                let until_loss = &ids[..ids.partition_point(|id| *id <= last_good)];
                 needed.extend(last_resorts(repository, findings, until_loss).await?);
-                needed.push(last_good.clone());
+                needed.push(last_good);
             }
         }
         let recent = ids.split_off(ids.len().saturating_sub(options.keep_last.unwrap_or(1).max(1)));

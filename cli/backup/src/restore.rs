@@ -237,21 +237,22 @@ impl Run<'_> {
             Ok(names) => self.selects_in(names, account, stream),
             Err(_) => self.selects(stream),
         };
-        let search = loss::before(self.repository, self.point.first(), is_selected).await?;
-        if let Some(error) = search.unread {
-            let latest = self.repository.choose(None).await?;
-            return Err(error.advising(&format!(
-                "it may be the last backup of a lost cluster, so to go on without it, name a backup with --backup; the latest is {latest}"
-            )));
+        let mut search = loss::before(self.repository, self.point.first(), is_selected).await?;
+        if search.losses.is_empty() && search.unread.is_empty() {
+            return names;
         }
-        if let Some(loss::Loss { description, last_good }) = search.loss {
-            let latest = self.repository.choose(None).await?;
-            let without_time = if self.options.until.is_some() { " and leave out --until" } else { "" };
-            return Err(Error::Refused(format!(
-                "{description}; for the lost cluster, pass --backup {last_good}{without_time}, or for the new one, pass --backup {latest}"
-            )));
-        }
-        names
+        let latest = self.repository.choose(None).await?;
+        let without_time = if self.options.until.is_some() { " and leave out --until" } else { "" };
+        let losses = String::from_iter(search.losses.iter().map(|loss::Loss { description, last_good }| {
+            format!("{description}; for that cluster, pass --backup {last_good}{without_time}; ")
+        }));
+        Err(match search.unread.pop() {
+            Some(error) => error.advising(&format!(
+                "it may be the last backup of a lost cluster, so to go on without it, name a backup with --backup; \
+                 {losses}the latest is {latest}"
+            )),
+            None => Error::Refused(format!("{losses}for the new cluster, pass --backup {latest}")),
+        })
     }
 
     /// The accounts of the backup that are to be restored. Fails if the options name something else.
