@@ -79,6 +79,24 @@ async fn merged_messages_that_are_purged_again_come_back_once_from_either_backup
 }
 
 #[tokio::test]
+async fn merged_messages_that_are_restored_and_purged_again_come_back() -> Result<()> {
+    let (_cluster, client, backups) = single().await?;
+    create(&client, "S", json!({})).await?;
+    store(&client, "a1 a2").await?;
+    backups.create().await?;
+    purge(&client, json!({})).await?;
+    merge(&backups, MERGE).await?;
+    backups.create().await?;
+    backups.ok("restore --overwrite --yes").await?;
+    purge(&client, json!({})).await?;
+
+    assert_eq!(merge(&backups, MERGE).await?, 2);
+
+    assert_eq!(words(&client).await?, "a1 a2");
+    Ok(())
+}
+
+#[tokio::test]
 async fn after_a_later_backup_the_plan_names_the_one_to_use_and_a_time_works_too() -> Result<()> {
     let (_cluster, client, backups) = single().await?;
     create(&client, "S", json!({})).await?;

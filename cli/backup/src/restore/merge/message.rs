@@ -53,9 +53,10 @@ pub(super) fn header(
             lines.set(ORIGINAL_ID, id);
         }
     }
-    // Concurrent merges give a message the same id. After another removal it needs a new one.
-    let removals = live.log.start + live.log.entries.len() as u64;
-    lines.push(ID, format!("levee.merged.{}.{}.{removals}", origin.seq, origin.time));
+    // Concurrent merges give a message the same id. After another removal it needs a new one. The number of removals would not
+    // do, because a restore starts it again and keeps the duplicate window.
+    let removed_at = live.log.entries.last().map_or(0, |removal| removal.at);
+    lines.push(ID, format!("levee.merged.{}.{}.{removed_at}", origin.seq, origin.time));
     let ttl = PublishIntent::parse(record.header).ok().and_then(|intent| intent.ttl);
     match ttl.filter(|_| live.config.allow_msg_ttl) {
         Some(Ttl::After(span)) => {
