@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use levee_tests::client::{api_ok, read_all};
 use levee_tests::tier::{Class, ObjectStore, files_below};
 use serde_json::{Value, json};
@@ -32,6 +32,27 @@ async fn format_1_is_restored() -> Result<()> {
     assert!(keys.eq((2..=200).step_by(2).chain(201..=300)));
     let resources = api_ok(&login(&cluster, "sys").await?, "LEVEE.BACKUP.RESOURCES.A", &json!({})).await?;
     assert!(resources.to_string().contains("the-secret-of-the-hook"), "{resources}");
+    Ok(())
+}
+
+/// Two backups of account `A`, by release 0.8.0. `S` got `ann` and `bob` on `S.ann` and `S.bob`. Before the second backup,
+/// `S.ann` was erased, and then got `later`.
+#[tokio::test]
+async fn format_2_is_restored_without_its_erased_messages() -> Result<()> {
+    let (_cluster, client, backups) = single().await?;
+    install("format-2", &backups)?;
+    let bodies = async || -> Result<Value> {
+        Ok(read_all(&client, "S").await?.into_iter().map(|one| json!([one.seq, one.body])).collect())
+    };
+
+    assert_eq!(backups.ok("verify --all").await?.as_array().map(Vec::len), Some(2));
+    let listed = backups.ok("list").await?["backups"].take();
+    assert_eq!([&listed[0]["holds_erased"], &listed[1]["holds_erased"]], [&json!(true), &Value::Null]);
+
+    backups.ok(&format!("restore --backup {}", listed[0]["id"].as_str().context("no id")?)).await?;
+    assert_eq!(bodies().await?, json!([[2, "bob"]]));
+    backups.ok("restore --overwrite --yes").await?;
+    assert_eq!(bodies().await?, json!([[2, "bob"], [3, "later"]]));
     Ok(())
 }
 
