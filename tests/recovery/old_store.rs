@@ -5,7 +5,7 @@
 /// Makes a test of `$check(test, aged)` for the store of each release after the first.
 macro_rules! for_later_stores {
     ($check:ident) => {
-        for_later_stores!($check: second, third, fourth, fifth, sixth, seventh);
+        for_later_stores!($check: second, third, fourth, fifth, sixth, seventh, eighth);
     };
     ($check:ident: $($store:ident),+) => {
         mod $check {
@@ -21,6 +21,7 @@ macro_rules! for_later_stores {
 }
 
 mod clusters;
+mod eighth;
 mod export;
 mod fifth;
 mod fourth;
@@ -151,12 +152,17 @@ fn extract(archive: &[u8], store: &Path) -> Result<()> {
 /// Sends the recorded requests. Reads are repeated until they match, because timers and mirrors run in the
 /// background.
 async fn replay(cluster: &Cluster, steps: &[Value]) -> Result<()> {
+    replay_on(cluster.node(0), steps).await
+}
+
+/// Like [`replay`], through any server.
+async fn replay_on(node: &Node, steps: &[Value]) -> Result<()> {
     let mut clients = BTreeMap::new();
     for step in steps {
         let user = step["user"].as_str().context("no user")?;
         let client = match clients.entry(user) {
             Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(new) => new.insert(connect(cluster, user).await?),
+            Entry::Vacant(new) => new.insert(connect_to(node, user).await?),
         };
         let what = format!("{} {} {}", step["user"], step["subject"], step["payload"]);
         if step["repeat"] == true {
@@ -168,9 +174,13 @@ async fn replay(cluster: &Cluster, steps: &[Value]) -> Result<()> {
     Ok(())
 }
 
-/// With the name of a command, so that it is admitted even if the account's clients have moved to another site.
 async fn connect(cluster: &Cluster, user: &str) -> Result<Raw> {
-    let mut raw = Raw::connect(cluster.node(0).address()).await?;
+    connect_to(cluster.node(0), user).await
+}
+
+/// With the name of a command, so that it is admitted even if the account's clients have moved to another site.
+async fn connect_to(node: &Node, user: &str) -> Result<Raw> {
+    let mut raw = Raw::connect(node.address()).await?;
     raw.hello(&json!({ "user": user, "pass": user, "name": "levee test" })).await?;
     Ok(raw)
 }

@@ -24,16 +24,20 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
 import rules
-from make import CHECKPOINT_S, HERE, VOLATILE, Client, archive, stable
+from make import CHECKPOINT_S, HERE, VOLATILE, Client, Recorder, archive, stable
 from rules import ON_N1, Journal, ask, lead_on_n1
 from second import wait_until
 
 # By how much the clock of each server is slowed. East is a site of one server.
-DIVISORS = {"n1": 30, "n2": 60, "n3": 60, "east": 30}
+DIVISORS = {"n1": 18, "n2": 36, "n3": 36, "east": 18}
+# The longest that is allowed. A server that runs its timer of 250 ms later than this assumes that it was
+# paused, because it compares with a clock that is not slowed.
+SLOW_FAILURE_TIMEOUT = "10s"
 NAMES = ("n1", "n2", "n3")
 # The acknowledged messages of the load when n3 is killed, and when the others are.
 EARLY_KILL, LAST_KILL = 60, 150
@@ -67,7 +71,7 @@ class Server:
             kafka = f'kafka {{ listen: "127.0.0.1:{self.kafka}" }}' if level >= 4 else ""
             text += f"""levee {{
               balance_leaders: false
-              failure_timeout: "2s"
+              failure_timeout: $FAILURE_TIMEOUT
               {kafka}
               links {{
                 listen: "127.0.0.1:{7420 + self.number}"
@@ -78,10 +82,11 @@ class Server:
         (self.dir / "server.conf").write_text(text)
 
     @contextmanager
-    def running(self) -> Iterator[None]:
+    def running(self, failure_timeout: str = "2s") -> Iterator[None]:
         (self.dir / "pace").write_bytes(struct.pack("qq", NEVER, DIVISORS[self.name]))
         (self.dir / "server.log").write_text("")
         variables = {**os.environ, "LD_PRELOAD": "../slow_clock.so", "SLOW_CLOCK": "pace"}
+        variables["FAILURE_TIMEOUT"] = f'"{failure_timeout}"'
         command = [str(self.binary), "serve", "-c", "server.conf", "-l", "server.log"]
         self.process = subprocess.Popen(command, cwd=self.dir, env=variables)
         try:
@@ -140,7 +145,7 @@ def write(servers: list[Server], east: Server, level: int) -> tuple[Journal, Loa
     with ExitStack() as stack:
         running = [*servers, east] if level >= 2 else servers
         for server in running:
-            stack.enter_context(server.running())
+            stack.enter_context(server.running(SLOW_FAILURE_TIMEOUT))
         journal = Journal(Client(n1.port, "shop"))
         ask(journal.client, "STREAM.CREATE.LOAD", name="LOAD", subjects=["load.*"], **rules.COMMON)
         journal.client.consumer("LOAD", "worker")
@@ -200,15 +205,28 @@ def read_stream(shop: Client, stream: str) -> dict[str, Any]:
     return {"config": info["config"], "state": state, "messages": messages, "consumers": consumers}
 
 
-def read(servers: list[Server]) -> dict[str, Any]:
+def read_meta(server: Server, until: str) -> list[Any]:
+    """What the meta group has from level 8 on: the audit log, and the drained servers."""
+    steps: list[Any] = []
+    shop = Recorder(Client(server.port, "shop"), steps)
+    for stream in ("ORDERS", "CUSTOMERS"):
+        shop.read(f"LEVEE.AUDIT.{stream}", json.dumps({"until": until}))
+    loads = ("moves", "leaders", "replicas", "bytes", "planned_replicas", "planned_bytes")
+    Recorder(Client(server.port, "operator"), steps).read("LEVEE.REBALANCE.PLAN", ignore=loads)
+    return steps
+
+
+def read(servers: list[Server], level: int) -> tuple[dict[str, Any], list[Any]]:
     """What the release has after a restart. The load's last messages depend on who wins the election."""
+    until = f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}"
     with ExitStack() as stack:
         for server in servers:
             stack.enter_context(server.running())
         time.sleep(10)
         shop = Client(servers[0].port, "shop")
         streams = (name for name in stream_names(shop) if name != "LOAD" and not name.startswith("$"))
-        return {stream: read_stream(shop, stream) for stream in streams}
+        contents = {stream: read_stream(shop, stream) for stream in streams}
+        return contents, read_meta(servers[0], until) if level >= 8 else []
 
 
 def mark_removed(journal: Journal, streams: dict[str, Any]) -> None:
@@ -254,13 +272,13 @@ def main(binary: Path, inspector: Path, work: Path) -> None:
     for server in servers:
         shutil.copytree(server.dir / "jetstream", work / f"{server.name}-store/jetstream")
 
-    streams = read(servers)
+    streams, meta = read(servers, level)
     mark_removed(journal, streams)
     (HERE / "clusters").mkdir(exist_ok=True)
     archive(f"clusters/{version}.tar.xz", *(work / f"{name}-store" for name in NAMES))
     acknowledged = [{**step, "fate": "kept"} for step in load.steps if "error" not in step["answer"]]
     parts = {"tails": lengths, "requests": journal.steps + acknowledged, "settled": load.settled}
-    save(HERE / f"clusters/{version}.json", {**parts, "streams": streams})
+    save(HERE / f"clusters/{version}.json", {**parts, "streams": streams, "meta": meta})
 
 
 if __name__ == "__main__":

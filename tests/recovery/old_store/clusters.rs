@@ -21,6 +21,7 @@ use super::export::{export, restore_and_read};
 use super::full_disk::FullDisks;
 use super::{
     MESSAGE_GET, accounts_with_operator, connect, contains, extract, has_level, operator_url, replay,
+    replay_on,
 };
 
 const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/recovery/old_store/clusters");
@@ -38,7 +39,7 @@ macro_rules! for_each_release {
     ($($check:ident),+) => {
         $(mod $check {
             for_each_release!($check: first "0.1.0", second "0.2.0-dev", third "0.3.0-dev", fourth "0.4.0-dev",
-                fifth "0.5.0", sixth "0.6.0", seventh "0.7.0");
+                fifth "0.5.0", sixth "0.6.0", seventh "0.7.0", eighth "0.8.0");
         })+
     };
     ($check:ident: $($release:ident $version:literal),+) => {
@@ -66,6 +67,8 @@ struct Recording {
     settled: u64,
     /// What the release had after a restart, apart from [`LOAD`].
     streams: Map<String, Value>,
+    /// Steps that read the meta group's other state. Releases before 0.8.0 have none.
+    meta: Vec<Value>,
 }
 
 /// `None` if the server under test is not Levee.
@@ -196,6 +199,7 @@ impl Recording {
             requests: serde_json::from_value(parts["requests"].take())?,
             settled: parts["settled"].as_u64().context("no count of acks")?,
             streams: serde_json::from_value(parts["streams"].take())?,
+            meta: parts["meta"].as_array().cloned().unwrap_or_default(),
         })
     }
 
@@ -255,7 +259,7 @@ impl Recording {
         let listed = list["streams"].as_array().context("no streams")?.iter().filter_map(Value::as_str);
         let listed: BTreeSet<_> = listed.filter(|name| !name.starts_with('$')).map(whole).collect();
         assert_eq!(listed, self.streams.keys().map(String::as_str).chain([LOAD]).map(whole).collect());
-        Ok(())
+        replay_on(node, &self.meta).await
     }
 
     async fn read_replica(&self, client: &Client, stream: &str, server: &str) -> Result<Value> {

@@ -58,6 +58,8 @@ class Client:
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.reader = self.socket.makefile("rb")
         options = {"user": user, "pass": user, "name": name, "verbose": False, "headers": True}
+        # As in the client libraries. A pedantic client may not publish on a subject with a wildcard.
+        options["pedantic"] = False
         self.inbox = f"inbox.{self.socket.getsockname()[1]}.{port}"
         self.socket.sendall(f"CONNECT {json.dumps(options)}\r\nSUB {self.inbox} 1\r\n".encode())
 

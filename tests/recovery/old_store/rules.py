@@ -1,4 +1,4 @@
-"""The requests that clusters.py leaves in the log tails. Every release gets the same, if it has the feature.
+"""The requests that clusters.py leaves in the log tails. A release gets all that exist when it is recorded.
 
 Each case meets apply rules that a feature level has changed, and has three parts. The first is checkpointed
 on all servers, the second only on n1, and the third on none. A write follows each verdict, so that a changed
@@ -302,13 +302,106 @@ def promotion(shop: Journal, origin: Client, site_command: Callable[..., None]) 
     shop.send("$KV.rates.franc", "last")
 
 
+def listed_objects(shop: Journal) -> Case:
+    """Level 8 refuses a purge of any listed object, and knows an object store by its subjects too."""
+    config = {"discard": "new", "allow_rollup_hdrs": True}
+    shop.stream("OBJ_listed", "$O.listed.C.>", "$O.listed.M.>", **config)
+    shop.stream("OBJ_plain", "$O.other.>", **config)
+    yield
+    shop.send("$O.listed.C.only", "the only version")
+    for bucket in ("listed", "other"):
+        description = {"name": "report", "bucket": bucket, "nuid": "only", "chunks": 1}
+        shop.send(f"$O.{bucket}.M.report", json.dumps(description), ROLLUP)
+    shop.api("STREAM.PURGE.OBJ_listed", filter="$O.listed.C.only")
+    yield
+    for bucket in ("listed", "other"):
+        shop.send(f"$O.{bucket}.C.last", "after the verdicts")
+
+
+def wildcard_rollup(shop: Journal) -> Case:
+    """Below level 8, a rollup takes a wildcard in its subject literally."""
+    shop.stream("KV_users", "$KV.users.>", **BUCKET)
+    yield
+    for key in ("user.ann", "user.bob", "admin"):
+        shop.send(f"$KV.users.{key}", "before the rollup")
+    shop.send("$KV.users.user.*", "", {"KV-Operation": "PURGE", **ROLLUP})
+    shop.send("$KV.users.user.ann", "created again", CREATE)
+    yield
+    shop.send("$KV.users.guest", "after the verdict")
+
+
+def trigger_hold(shop: Journal) -> Case:
+    """Below level 8, limits remove the events that a trigger has not finished."""
+    shop.stream("HELD", "held.*", max_msgs=3, max_msgs_per_subject=1)
+    shop.consumer("HELD", "trigger:idle:billing")
+    yield
+    for key in "aabcde":
+        shop.send(f"held.{key}", "before the trigger has it")
+    shop.settle("HELD", "trigger:idle:billing")
+    shop.send("held.b", "needs the key to be gone", CREATE)
+    yield
+    shop.send("held.f", "after the verdict")
+
+
+def lanes(shop: Journal) -> Case:
+    """Level 8 adds lanes, which refuse wider filters, and lets a worker ask for fewer replicas."""
+    shop.stream("TENANTS", "tenants.>", retention="workqueue")
+    options = {"metadata": {"levee.fair": "token:2", "levee.priority": "tenants.*.urgent"}, "num_replicas": 1}
+    yield
+    for job in ("acme.normal", "acme.normal", "acme.normal", "bolt.normal", "bolt.normal", "acme.urgent"):
+        shop.send(f"tenants.{job}", "a job")
+    shop.consumer("TENANTS", "fair", filter_subjects=["tenants.acme.*", "tenants.bolt.*"], **options)
+    has_lanes = "error" not in shop.steps[-1]["answer"]
+    for _ in range(3 if has_lanes else 0):
+        shop.settle("TENANTS", "fair")
+    for subject in ("tenants.>", "tenants.acme.*"):
+        shop.consumer("TENANTS", "fair", filter_subject=subject, **options)
+    yield
+    shop.send("tenants.acme.urgent", "last")
+    if has_lanes:
+        shop.settle("TENANTS", "fair")
+
+
+def erasure(shop: Journal, operator: Journal) -> Case:
+    """Level 8 adds erasures."""
+    shop.stream("CUSTOMERS", "customers.*")
+    yield
+    for name in ("ann", "bob"):
+        shop.send(f"customers.{name}", f"the address of {name}")
+    operator.send("$JS.API.LEVEE.ERASE.START.SHOP.CUSTOMERS", '{"subject": "customers.ann"}')
+    shop.send("customers.ann", "needs the subject to be empty", CREATE)
+    yield
+    shop.send("customers.eve", "after the verdict")
+
+
+def placement(shop: Journal, operator: Journal) -> Case:
+    """From level 8 on, a request without a count of replicas gets three or keeps them, and a drain lasts."""
+    shop.stream("KEPT", "kept")
+    yield
+    shop.api("STREAM.UPDATE.KEPT", name="KEPT", subjects=["kept"], max_msgs=10)
+    shop.api("STREAM.CREATE.DEFAULTED", name="DEFAULTED")
+    # It equals the stream only because that has the default count.
+    shop.api("STREAM.CREATE.DEFAULTED", name="DEFAULTED", num_replicas=1)
+    # Every stream has a replica on each server, so none moves.
+    for server in ("n2", "n3"):
+        operator.api("SERVER.EVACUATE", peer=server)
+    operator.api("SERVER.EVACUATE", peer="n2", undo=True)
+    yield
+    shop.send("kept", "after the update")
+
+
 def cases(
     shop: Journal, level: int, kafka: int, origin: Client | None, site_command: Callable[..., None]
 ) -> list[Case]:
-    plain = (everyday, expired_keys, markers, objects, expected_ids, schedules, consumers)
-    chosen = [case(shop) for case in (*plain, lowered_limit, large_purge)] + [partitions(shop, level)]
+    plain = [everyday, expired_keys, markers, objects, expected_ids, schedules, consumers]
+    plain += [lowered_limit, large_purge, listed_objects, wildcard_rollup, trigger_hold, lanes]
+    chosen = [case(shop) for case in plain] + [partitions(shop, level)]
     if level >= 4:
         chosen.append(transactions(shop, kafka))
     if origin:
         chosen.append(promotion(shop, origin, site_command))
+    if level >= 8:
+        operator = Journal(Client(shop.client.socket.getpeername()[1], "operator"), shop.steps)
+        # A drained server gets no new stream, so that case is the last.
+        chosen += [erasure(shop, operator), placement(shop, operator)]
     return chosen

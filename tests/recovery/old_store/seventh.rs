@@ -55,7 +55,7 @@ async fn unpack(test: &str, age: Duration) -> Result<Option<Aged>> {
     sixth::unpack_with_depot(test, "seventh", age).await
 }
 
-async fn read_and_continue(aged: &Aged) -> Result<()> {
+pub(super) async fn read_and_continue(aged: &Aged) -> Result<()> {
     sixth::read_and_continue(aged).await?;
     aged.promote("WATCHED").await?;
     aged.old.replay("extended").await?;

@@ -13,6 +13,7 @@ import socket
 import sys
 import tempfile
 import time
+from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -128,7 +129,7 @@ def write_resources(west: Site, shop: Client) -> None:
     west.http("PUT", f"{BUS}/schedules/pickup", {"schedule": due, "type": "due", "source": "/depot"})
 
 
-def write_logged(west: Site, shop: Client) -> None:
+def write_logged(west: Site, shop: Client, amid_sweep: Callable[[], None] = lambda: None) -> None:
     """Ends amid a sweep, with a request for a gap and a return that are only in the logs."""
     shop.stream("SWEPT", subjects=["swept.*"], allow_direct=True, metadata={"levee.compression": "zstd"})
     for _ in range(SWEEP_STEPS):
@@ -138,6 +139,7 @@ def write_logged(west: Site, shop: Client) -> None:
 
     shop.socket.sendall(frame("$JS.API.STREAM.PURGE.SWEPT", "unread", '{"filter": "swept.purged"}'))
     wait_until(lambda: "404" in shop.request("$JS.API.DIRECT.GET.SWEPT", '{"seq": 1}').header[:12], pause=0)
+    amid_sweep()
     # The sweep would end before the next checkpoint is due.
     west.process.send_signal(signal.SIGSTOP)
     time.sleep(1.5 * CHECKPOINT_S)

@@ -83,8 +83,13 @@ pub(super) fn lose_store(old: &OldStore) -> Result<()> {
 
 /// Restores the latest backup, and returns the report.
 pub(super) async fn restore(old: &OldStore, flags: &[&str]) -> Result<String> {
+    restore_from(old, "backups", flags).await
+}
+
+/// Like [`restore`], from any directory of the archive.
+pub(super) async fn restore_from(old: &OldStore, backups: &str, flags: &[&str]) -> Result<String> {
     let dir = old.sites.west.cluster.node(0).store();
-    let [backups, key] = ["backups", "key"].map(|name| dir.join(name).display().to_string());
+    let [backups, key] = [backups, "key"].map(|name| dir.join(name).display().to_string());
     std::fs::write(&key, BACKUP_KEY)?;
     old.sites
         .west
