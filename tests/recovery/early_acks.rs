@@ -156,7 +156,8 @@ impl Application {
         }
         self.tasks.shutdown().await;
         let (client, nodes) = (self.site.cluster.any_client().await?, self.site.cluster.nodes());
-        wait_until("the replicas agree", PATIENCE, async || {
+        // One attempt reads every message of each replica.
+        wait_until("the replicas agree", PATIENCE * nodes.len() as u32, async || {
             let mut contents = BTreeSet::new();
             for node in nodes {
                 let stored = read_replica(&client, STREAM, node.name()).await?;
