@@ -104,6 +104,13 @@ pub(crate) struct GroupCore {
     pub(crate) machine_dropped: Mutex<Option<oneshot::Receiver<()>>>,
 }
 
+levee_runtime::thread_safe! {
+    GroupCore: id, node, instance, log, storage, config, pending_proposals, applied, leadership, quorum_lost,
+    election, election_triggers, peers, health, follower_lag, failed_transfers, stopping,
+    awaiting_first_append, is_volatile, truncated_committed, diverged_groups, closing, transfer,
+    incoming_next, machine_dropped
+}
+
 /// A group as this node sees it.
 #[derive(Clone, Debug, Default)]
 pub struct GroupStatus {

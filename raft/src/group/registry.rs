@@ -87,6 +87,11 @@ pub struct Groups {
     pub(crate) this: Weak<Self>,
 }
 
+levee_runtime::thread_safe! {
+    Groups: node, storage, transport, config, openraft, open, dirty, exits, peers, health, election_triggers,
+    diverged_groups, rebuilds, repairs, snapshots, windows, opened, this
+}
+
 enum Slot {
     Opening,
     Open(Group),

@@ -18,3 +18,4 @@ pub mod spans;
 pub mod tasks;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
+mod thread_safe;

@@ -68,3 +68,9 @@ pub struct JetStream {
     /// The order of a consumer's returns and rewinds.
     pub(crate) return_locks: RequestLocks,
 }
+
+levee_runtime::thread_safe! {
+    JetStream: nodes, server, host, backups, merges, replicator, resources, rebuilds, scrubber, balancer,
+    recovery, finalizer, local_api, api_stats, frontend_endpoints, bus_intake, lanes, option_locks,
+    return_locks
+}

@@ -49,6 +49,11 @@ pub struct Server {
     pub(crate) audit: audit::Queue,
 }
 
+levee_runtime::thread_safe! {
+    Server: nodes, clock, storage, groups, snapshot_rate, tier, router, links, directory, accounts, limits,
+    stream_limits, strictness, fsync_policy, permits, distances, site_levels, audit
+}
+
 impl Server {
     /// A server without Raft groups or an object store yet.
     pub fn new(

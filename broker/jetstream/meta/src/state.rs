@@ -35,6 +35,8 @@ pub struct Meta {
     caught_up: watch::Sender<bool>,
 }
 
+levee_runtime::thread_safe! { Meta: group, machine, staged, ruled, storage, changed, caught_up }
+
 /// An opened meta group, and the one that replaced it in a rebuild. Closed groups are kept, so that readers
 /// need neither a lock nor a clone.
 struct Attached {

@@ -238,6 +238,12 @@ pub struct Peers {
     stop: tasks::Stop,
 }
 
+levee_runtime::thread_safe! {
+    Peers: weak, router, node, instance, started, timeouts, own, gossiping, state, forward_handlers,
+    call_handlers, calls, next_call, next_connection, events, refusals, refused, clocks, configured,
+    credentials, tls, connector, arrived, left_behind, tasks, stop
+}
+
 #[derive(Default)]
 struct State {
     peers: BTreeMap<NodeId, Peer>,

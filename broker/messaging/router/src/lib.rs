@@ -112,6 +112,11 @@ pub struct Router {
     pause_gate: PauseGate,
 }
 
+levee_runtime::thread_safe! {
+    Router: accounts, tables, changes, services, local_interest, watchers, crossings, gateway_name, homes,
+    misdirected, pause_gate
+}
+
 /// A borrowed message.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct MessageRef<'a> {

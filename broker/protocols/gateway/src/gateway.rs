@@ -38,6 +38,11 @@ pub(crate) struct Gateway {
     settings: ArcSwap<Settings>,
 }
 
+levee_runtime::thread_safe! {
+    Gateway: sessions, jetstream, gate, refusing, closing, catalog, shares, filters, tails, triggers,
+    schedule_problems, settings
+}
+
 /// What a reload replaces.
 pub(crate) struct Settings {
     config: Config,

@@ -50,6 +50,11 @@ pub struct StreamHost {
     pub(super) probe: OnceLock<Box<dyn Probe>>,
 }
 
+levee_runtime::thread_safe! {
+    StreamHost: nodes, server, memory, replicas, quota, proposals, forwarder, pulls, pins, pending_barriers,
+    tier_ownership, duties, rule_runner, probe
+}
+
 impl StreamHost {
     /// A host without replicas or duties.
     pub fn new(server: Arc<Server>, quota: Quota) -> Arc<Self> {

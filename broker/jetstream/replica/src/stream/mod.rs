@@ -108,6 +108,12 @@ pub struct Replica {
     changed: Notify,
 }
 
+levee_runtime::thread_safe! {
+    Replica: group_id, group, assignment, machine, bytes, total_bytes, memory_bytes, clock, ticked,
+    has_standbys, is_sweeping, codec, early_acks, applied_next, messages, storage, skips, events, tally_turn,
+    archive_cursors, tier_reader, refusals, leader, changed
+}
+
 impl Replica {
     /// Loads the stream as of its last checkpoint. The log behind it is applied when the group opens.
     pub fn load(

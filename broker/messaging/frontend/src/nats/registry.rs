@@ -82,6 +82,12 @@ pub struct Sessions {
     tasks: tasks::Scope,
 }
 
+levee_runtime::thread_safe! {
+    Sessions: router, clock, limits, listener, account_access, quota, unread, rate_limits, domain_prefix,
+    hashing, external_auth, info, server_tags, other_urls, other_websocket_urls, alive, readers, closed,
+    next_cid, total_connections, slow_consumers, stale_connections, stalls, lame_duck, peers, observer, tasks
+}
+
 #[derive(Default)]
 struct Closed {
     recent: VecDeque<ConnectionView>,
