@@ -425,6 +425,45 @@ async fn a_prune_keeps_the_backup_of_a_lost_cluster_that_the_new_one_has_outgrow
 }
 
 #[tokio::test]
+async fn a_prune_keeps_the_backup_of_a_lost_stream_that_a_later_backup_could_not_read() -> Result<()> {
+    let (lost, client, mut backups) = single().await?;
+    backups.connect(&lost, "a");
+    create(&client, "SECRET", json!({})).await?;
+    client.request("SECRET.a", "old".into()).await?;
+    let (old, _) = back_up(&backups).await?;
+    let (cluster, client, _) = single().await?;
+    create(&client, "SECRET", json!({})).await?;
+    backups.connect(&cluster, "narrow");
+    backups.fails("create", PROBLEMS, "lacks a permission").await?;
+    backups.connect(&cluster, "a");
+    let (new, _) = back_up(&backups).await?;
+
+    backups.ok("prune --keep-last 1").await?;
+
+    backups.fails("restore --overwrite --yes", 1, "1 in A/SECRET;").await?;
+    assert_eq!(ids(&backups).await?, [old, new]);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_prune_keeps_the_backup_of_a_lost_stream_that_was_restored_to_an_earlier_state() -> Result<()> {
+    let (_lost, client, mut backups) = bucket().await?;
+    client.request("S.a", "first".into()).await?;
+    let (earlier, _) = back_up(&backups).await?;
+    client.request("S.a", "second".into()).await?;
+    let (last, _) = back_up(&backups).await?;
+    let (cluster, _, _) = single().await?;
+    backups.connect(&cluster, "sys");
+    backups.ok(&format!("restore --yes --backup {earlier}")).await?;
+    let (new, _) = back_up(&backups).await?;
+
+    backups.ok("prune --keep-last 1").await?;
+
+    assert_eq!(ids(&backups).await?, [last, new]);
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_prune_keeps_an_intact_backup_of_each_lost_cluster() -> Result<()> {
     let (_lost, client, mut backups) = bucket().await?;
     add_segment(&client, &backups, "S.a").await?;

@@ -4,10 +4,12 @@
 use std::collections::BTreeMap;
 
 use futures::StreamExt as _;
+use levee_protocol::api::backup::CutHead;
 
 use crate::error::usable;
 use crate::format::{Manifest, StreamEntry, family_name};
 use crate::repository::CONCURRENT_REQUESTS;
+use crate::restore::histories;
 use crate::{Error, NAMES_SHOWN, Repository};
 
 /// What a backup lacks of an earlier one.
@@ -36,7 +38,10 @@ pub(crate) async fn replaced_by(
     let Some(first) = backups.first() else { return Ok(0) };
     for (at, later) in backups.iter().enumerate().filter(|(_, later)| later.cluster != first.cluster) {
         for (_, stream) in selected(later, |_, _| true) {
-            if born(repository, stream).await?.is_some_and(|born| (first.started..=time).contains(&born)) {
+            if head(repository, stream)
+                .await?
+                .is_some_and(|head| (first.started..=time).contains(&head.lineage.born))
+            {
                 return Ok(at);
             }
         }
@@ -159,12 +164,15 @@ impl Replaced {
 }
 
 impl Missing {
-    /// A stream that was restored or has changed sites is the same stream, whatever its size. One that was created again is not.
+    /// A stream that was restored or has changed sites counts, unless it continues from an earlier state. One that was created again
+    /// does not, nor does the old entry that stands in for a stream which `later` could not read.
     async fn is_in(&self, repository: &Repository, later: &Manifest) -> Result<bool, Error> {
         let new = later.account(&self.account).and_then(|account| account.stream(&self.stream.name));
-        let Some(new) = new else { return Ok(false) };
-        let at = born(repository, &self.stream).await?;
-        Ok(at.is_some() && born(repository, new).await? == at)
+        let Some(new) = new.filter(|new| !later.has_missed(&self.account, &new.name)) else {
+            return Ok(false);
+        };
+        let heads = head(repository, &self.stream).await?.zip(head(repository, new).await?);
+        Ok(heads.is_some_and(|(old, new)| histories::has_passed(&new, &old)))
     }
 }
 
@@ -175,6 +183,6 @@ fn selected(manifest: &Manifest, selects: impl Fn(&str, &str) -> bool) -> Vec<(&
     all.filter(|(account, stream)| selects(account, &stream.name)).collect()
 }
 
-async fn born(repository: &Repository, stream: &StreamEntry) -> Result<Option<i64>, Error> {
-    Ok(usable(repository.index(&stream.index).await)?.map(|index| index.head.lineage.born))
+async fn head(repository: &Repository, stream: &StreamEntry) -> Result<Option<CutHead>, Error> {
+    Ok(usable(repository.index(&stream.index).await)?.map(|index| index.head))
 }

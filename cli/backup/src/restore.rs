@@ -14,7 +14,7 @@ mod discards;
 mod erased;
 mod execute;
 mod held;
-mod histories;
+pub(crate) mod histories;
 mod import;
 mod merge;
 mod partitions;

@@ -111,6 +111,12 @@ pub(super) fn shared_seq(cut: &CutHead, lineage: &Lineage) -> u64 {
     lineage.locate(&position(cut)).resume_after(cut.last_seq)
 }
 
+/// Whether the stream of `later` has had all messages of `earlier`.
+pub(crate) fn has_passed(later: &CutHead, earlier: &CutHead) -> bool {
+    is_of(earlier, &later.lineage)
+        && shared_seq(earlier, &later.lineage).min(later.last_seq) >= earlier.last_seq
+}
+
 /// Whether the lineage's history continues from a cut of this stream, in a backup that ended at `finished`.
 pub(super) fn continues_from(cut: &CutHead, finished: i64, lineage: &Lineage) -> bool {
     let removed = cut.last_seq.saturating_sub(cut.messages);
