@@ -464,6 +464,24 @@ async fn a_prune_keeps_the_backup_of_a_lost_stream_that_was_restored_to_an_earli
 }
 
 #[tokio::test]
+async fn a_prune_keeps_the_backup_of_a_replacement_after_the_first_cluster_has_returned() -> Result<()> {
+    let (first, _, mut backups) = bucket().await?;
+    back_up(&backups).await?;
+    let (second, client, _) = single().await?;
+    backups.connect(&second, "sys");
+    create(&client, "S", json!({})).await?;
+    client.request("S.a", "meanwhile".into()).await?;
+    let (meanwhile, _) = back_up(&backups).await?;
+    backups.connect(&first, "sys");
+    let (latest, _) = back_up(&backups).await?;
+
+    backups.ok("prune --keep-last 1").await?;
+
+    assert_eq!(ids(&backups).await?, [meanwhile, latest]);
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_prune_keeps_an_intact_backup_of_each_lost_cluster() -> Result<()> {
     let (_lost, client, mut backups) = bucket().await?;
     add_segment(&client, &backups, "S.a").await?;

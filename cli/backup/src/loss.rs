@@ -57,10 +57,6 @@ pub(crate) async fn before(
 ) -> Result<Search, Error> {
     let (mut ids, mut search) = (repository.ids().await?, Search::default());
     ids.retain(|id| *id < latest.id());
-    let Some(oldest) = ids.first() else { return Ok(search) };
-    if usable(repository.manifest(oldest).await)?.is_some_and(|oldest| oldest.cluster == latest.cluster) {
-        return Ok(search);
-    }
     let reads = futures::stream::iter(&ids).map(|id| repository.manifest(id)).buffered(CONCURRENT_REQUESTS);
     let mut reads = reads.chain(futures::stream::iter([Ok(latest.clone())]));
     let (mut previous, mut skipped, mut replaced) = (None::<Manifest>, None, Vec::new());
