@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::damage::{add_segment, ids, reports_damage, timer};
 use crate::fixture::{
-    Backups, PROBLEMS, bodies, check, contents, create, fill, holds, now, single, stream, take,
+    Backups, PROBLEMS, bodies, check, contents, create, fill, holds, login, now, single, stream, take,
 };
 
 /// A server with the stream `S`, and a bucket for its backups.
@@ -479,6 +479,24 @@ async fn a_prune_keeps_the_backup_of_a_replacement_after_the_first_cluster_has_r
 
     assert_eq!(ids(&backups).await?, [meanwhile, latest]);
     Ok(())
+}
+
+#[tokio::test]
+async fn a_user_whose_account_is_still_lost_is_asked_for_a_backup() -> Result<()> {
+    let (lost, client, mut backups) = single().await?;
+    for client in [client, login(&lost, "b").await?] {
+        create(&client, "S", json!({})).await?;
+        client.request("S.a", "old".into()).await?;
+    }
+    back_up(&backups).await?;
+    let (cluster, _, _) = single().await?;
+    backups.connect(&cluster, "sys");
+    backups.ok("restore --yes --account A").await?;
+    back_up(&backups).await?;
+
+    backups.connect(&cluster, "b");
+
+    backups.fails("restore --yes", 1, "1 in B/S;").await.map(drop)
 }
 
 #[tokio::test]

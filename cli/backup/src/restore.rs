@@ -306,7 +306,10 @@ impl Run<'_> {
     /// Whether a stream is to be restored, given the [`Self::accounts`].
     fn selects_in(&self, accounts: &[&str], account: &str, stream: &str) -> bool {
         let is_whole_restore = self.options.account.is_none() && self.cluster.own.is_none();
-        (is_whole_restore || accounts.contains(&account)) && self.selects(stream)
+        // If the backup lacks the user's own account, that is not among `accounts`.
+        let own = self.cluster.own.as_ref().filter(|_| self.options.account.is_none());
+        let is_own = own.is_some_and(|own| own.account == account);
+        (is_whole_restore || is_own || accounts.contains(&account)) && self.selects(stream)
     }
 
     fn selects(&self, stream: &str) -> bool {
