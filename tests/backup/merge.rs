@@ -97,6 +97,27 @@ async fn merged_messages_that_are_restored_and_purged_again_come_back() -> Resul
 }
 
 #[tokio::test]
+async fn merged_messages_that_a_limit_has_removed_are_not_reported_as_added_again() -> Result<()> {
+    let (_cluster, client, backups) = single().await?;
+    create(&client, "S", json!({})).await?;
+    store(&client, "a1 a2").await?;
+    backups.create().await?;
+    purge(&client, json!({})).await?;
+    merge(&backups, MERGE).await?;
+    for limit in [1, -1] {
+        let mut config = stream(&client, "INFO", "S", Value::Null).await?["config"].take();
+        config["max_msgs"] = limit.into();
+        stream(&client, "UPDATE", "S", config).await?;
+        holds(&client, "S", 1).await?;
+    }
+
+    backups.fails(MERGE, PROBLEMS, "until the duplicate window ends").await?;
+
+    assert_eq!(words(&client).await?, "a2");
+    Ok(())
+}
+
+#[tokio::test]
 async fn after_a_later_backup_the_plan_names_the_one_to_use_and_a_time_works_too() -> Result<()> {
     let (_cluster, client, backups) = single().await?;
     create(&client, "S", json!({})).await?;

@@ -50,8 +50,16 @@ pub async fn store(
     let replies = admitted.write(&block, &mut host.server.router().batch(), &mut Rng::new()).await;
     let unknown =
         || ApiError::stream_store_failed("the stream's leader has changed, so the outcome is unknown");
+    let has =
+        |seq| replica.read(|machine, _| machine.visible_with_expired().with_uncommitted().may_show(seq));
     let outcomes =
         replies.map_err(|error| error.unwrap_or_else(unknown))?.into_iter().map(|reply| match reply {
+            // The duplicate window outlasts its messages.
+            PublishReply::Duplicate { seq } if !has(seq) => {
+                MergedMessage::Rejected(ApiError::stream_store_failed(
+                    "an earlier merge has added it, and its id stays in use until the duplicate window ends",
+                ))
+            }
             PublishReply::Stored { seq, .. } | PublishReply::Duplicate { seq } => {
                 MergedMessage::Stored(seq.0)
             }
