@@ -165,10 +165,16 @@ async fn configure(server: &Server, replica: &Replica, assignment: &StreamAssign
         revision: assignment.revision,
         config: Box::new(assignment.config.clone()),
     };
+    let is_promoted = is_frozen && assignment.config.standby_of().is_none();
+    // The task that has changed the assignment may not have notified the duties yet. A partition that lacks consumers must be
+    // held before it can accept a publish.
+    if is_promoted && let Some(leader) = replica.leader() {
+        leader.configure_duties();
+    }
     // A standby tracks no readers, and accepts their consumers only once it is promoted. They follow the configuration in the
     // log at once, because a publish before them would be acked and dropped.
-    let is_promoted = has_interest && is_frozen && assignment.config.standby_of().is_none();
-    let registrations = if is_promoted { registrations(server, replica) } else { Some(Vec::new()) };
+    let registrations =
+        if is_promoted && has_interest { registrations(server, replica) } else { Some(Vec::new()) };
     let Some(registrations) = registrations else { return false };
     let registered = join_all(registrations.iter().map(|command| replica.commit(command)));
     // A reader whose registration fails repeats it with its next request, and gets the error then.

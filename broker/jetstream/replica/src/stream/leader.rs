@@ -295,7 +295,7 @@ impl Leader {
         self.moved.notify_waiters();
     }
 
-    fn configure_duties(&self) {
+    pub(super) fn configure_duties(&self) {
         if let (Some(host), Some(replica)) = (self.host.upgrade(), self.replica.upgrade()) {
             host.announce_fence(&replica, None);
             self.duties.iter().for_each(|duty| duty.configure(&host, &replica, self));
