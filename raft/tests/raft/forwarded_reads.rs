@@ -1,16 +1,14 @@
 //! Reads that a follower forwards with its confirmation. All times are virtual.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use levee_protocol::ids::NodeId;
-use levee_raft::transport::{Frame, Lane, Receiver, ResponseFuture};
-use levee_raft::{
-    Config, Confirmation, Error, Group, JoinMode, LocalNetwork, LocalTransport, ReadIndex, Transport,
-};
+use levee_raft::{Config, Confirmation, Error, Group, JoinMode, LocalNetwork, ReadIndex};
 use levee_storage::{MemoryDisk, Sync};
 
+use crate::counting::Counting;
 use crate::groups::{GROUP, leads};
 use crate::support::{Cluster, Node, ids, put, until};
 
@@ -216,23 +214,5 @@ impl Led {
         let next = until("another leader", || others().find(|number| leads(&self.cluster, *number))).await;
         put(&self.group(next), "second").await.unwrap();
         next
-    }
-}
-
-/// Counts the requests in the group.
-struct Counting(Arc<LocalTransport>, Arc<AtomicUsize>);
-
-impl Transport for Counting {
-    fn start(&self, receiver: Weak<dyn Receiver>) {
-        self.0.start(receiver);
-    }
-
-    fn call(&self, to: NodeId, lane: Lane, frame: Frame) -> ResponseFuture {
-        self.1.fetch_add(usize::from(frame.group == GROUP), Ordering::Relaxed);
-        self.0.call(to, lane, frame)
-    }
-
-    fn stop(&self) {
-        self.0.stop();
     }
 }

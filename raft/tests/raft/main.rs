@@ -4,6 +4,7 @@
 
 mod bad_links;
 mod catch_up;
+mod counting;
 mod disposable;
 mod fast_path;
 mod forwarded_reads;

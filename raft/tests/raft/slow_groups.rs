@@ -1,44 +1,24 @@
 //! The entries and requests that a slow group costs. The clock is paused, so the counts are exact.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use levee_protocol::ids::{GroupId, NodeId};
 use levee_protocol::record::BlockBuilder;
 use levee_protocol::time::Timestamp;
-use levee_raft::transport::{Frame, Lane, Receiver, ResponseFuture};
-use levee_raft::{Config, Group, JoinMode, LocalNetwork, LocalTransport, Outbox, Transport, Urgency};
+use levee_raft::{Config, Group, JoinMode, LocalNetwork, Outbox, Urgency};
 use levee_storage::MemoryDisk;
 use levee_storage::kind::BLOCK;
 use tokio::time::sleep;
 
+use crate::counting::Counting;
+use crate::groups::GROUP;
 use crate::support::{Node, ids, payload, until};
-
-const GROUP: GroupId = GroupId(20);
-
-/// Counts the requests of the group.
-struct Counted(Arc<LocalTransport>, Arc<AtomicUsize>);
-
-impl Transport for Counted {
-    fn start(&self, receiver: Weak<dyn Receiver>) {
-        self.0.start(receiver);
-    }
-
-    fn call(&self, to: NodeId, lane: Lane, frame: Frame) -> ResponseFuture {
-        self.1.fetch_add(usize::from(frame.group == GROUP), Ordering::Relaxed);
-        self.0.call(to, lane, frame)
-    }
-
-    fn stop(&self) {
-        self.0.stop();
-    }
-}
 
 async fn three_nodes(requests: &Arc<AtomicUsize>) -> (Arc<LocalNetwork>, Vec<Node>, Group) {
     let (network, mut nodes) = (LocalNetwork::new(7), Vec::new());
     for id in ids([1, 2, 3]) {
-        let transport = Arc::new(Counted(network.transport(id), Arc::clone(requests)));
+        let transport = Arc::new(Counting(network.transport(id), Arc::clone(requests)));
         nodes.push(Node::new(id, MemoryDisk::new(), transport, Config::default()));
     }
     for node in &mut nodes {
