@@ -52,6 +52,8 @@ pub struct Options {
     /// buffered writes and running compactions must still fit, or the storage fails until it is restarted.
     /// Large value log segments raise it by the room to copy one.
     pub reserve_bytes: u64,
+    /// The cores that the server may use, which the numbers of threads follow. Default 1.
+    pub cores: usize,
     /// Whether other servers can refill this store. If so, a store that cannot be opened or has lost synced
     /// writes is set aside and replaced. Default false, which refuses such a store.
     pub has_peers: bool,
@@ -86,7 +88,16 @@ const WRITE_BUFFER_SHARE: usize = 24;
 /// Several times the entries that a cluster has in flight.
 const TAIL_BYTES_MAX: usize = 128 << 20;
 
+/// One thread writes about a gigabyte of blocks a second, which is what this many cores can publish.
+const CORES_PER_BULK_THREAD: usize = 4;
+const BULK_THREADS_MAX: usize = 8;
+
 impl Options {
+    /// The number of concurrent appends to the value log.
+    pub(crate) fn bulk_threads(&self) -> usize {
+        (self.cores / CORES_PER_BULK_THREAD).clamp(1, BULK_THREADS_MAX)
+    }
+
     /// The sum of the caches and memtables.
     #[must_use]
     pub(crate) fn cache_bytes(&self) -> usize {
@@ -142,6 +153,7 @@ impl Default for Options {
             value_segment_bytes: 128 << 20,
             prepared_log_bytes: 16 << 20,
             reserve_bytes: 256 << 20,
+            cores: 1,
             has_peers: false,
             encryption: None,
         }

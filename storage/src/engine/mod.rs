@@ -18,7 +18,7 @@ use crate::encryption::Frames;
 use crate::engine::keys::{KeyRange, Keyspace, Table};
 use crate::error::Error;
 use crate::gc::group_filter::GroupFilter;
-use crate::values::{Segment, ValuePin, ValuePointer};
+use crate::values::{Segment, StoredValue, ValuePin, ValuePointer};
 
 /// A range tombstone slows every later read of its table, so up to this many adjacent keys are deleted individually.
 const SINGLE_DELETES_MAX: u64 = 32;
@@ -58,6 +58,8 @@ pub(crate) trait View: Send + Sync {
 pub(crate) trait Engine: View + 'static {
     /// Writes atomically, after all earlier writes. With `Synced`, returns once this and all earlier writes
     /// are on stable storage. After an error, the state of the disk is unknown.
+    ///
+    /// Several threads may write at once, if their sets have no key in common.
     fn write(&self, set: WriteSet, durability: Durability) -> Result<(), Error>;
 
     /// Like an ordered `write`, for a set that a client waits for. A later [`prepare_sync`](Self::prepare_sync) covers it.
@@ -315,6 +317,8 @@ pub(crate) enum Operation {
         keep: ValueDurability,
         /// Whether the value is from [`Engine::encrypt_block`].
         is_encrypted: bool,
+        /// Set once a block is in the value log.
+        stored: Option<StoredValue>,
     },
     Delete {
         table: Table,
@@ -347,6 +351,15 @@ pub(crate) enum Operation {
     },
 }
 
+/// A block that may go to the value log before its row is written.
+pub(crate) struct NewBlock<'a> {
+    pub(crate) group: GroupFilter,
+    pub(crate) bytes: &'a [u8],
+    pub(crate) keep: ValueDurability,
+    /// Receives its place.
+    pub(crate) stored: &'a mut Option<StoredValue>,
+}
+
 /// How a value survives a machine crash.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum ValueDurability {
@@ -377,13 +390,13 @@ impl WriteSet {
     ) {
         let key = key.into();
         self.bytes += key.len() + value.len() + 16;
-        self.operations.push(Operation::Put { table, key, value, keep, is_encrypted: false });
+        self.operations.push(Operation::Put { table, key, value, keep, is_encrypted: false, stored: None });
     }
 
     pub(crate) fn put_encrypted_block(&mut self, key: Vec<u8>, value: Bytes, keep: ValueDurability) {
         self.bytes += key.len() + value.len() + 16;
         let (table, key) = (Table::Blocks, key.into());
-        self.operations.push(Operation::Put { table, key, value, keep, is_encrypted: true });
+        self.operations.push(Operation::Put { table, key, value, keep, is_encrypted: true, stored: None });
     }
 
     pub(crate) fn link(&mut self, key: Vec<u8>, source: Vec<u8>, place: ValuePointer) {

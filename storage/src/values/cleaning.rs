@@ -75,7 +75,7 @@ impl Census {
 /// A segment as it was at the start of a census, with its live bytes.
 struct Counted {
     number: u64,
-    /// Whether it is no longer appended to.
+    /// Whether it is no longer appended to, and none of its values is pending.
     is_sealed: bool,
     live: u64,
     bytes: u64,
@@ -96,17 +96,16 @@ impl Counted {
 }
 
 impl ValueLog {
-    /// Seals full segments, so that they can be cleaned. The pointers to all appended values must be in the
-    /// database.
+    /// Seals full segments, so that they can be cleaned.
     pub(crate) fn seal_full(&self) {
-        for appender in [&self.active, &self.volatile, &self.copies] {
+        for appender in self.appenders() {
             self.seal_if_full(&mut appender.lock());
         }
     }
 
     /// Like `seal_full`, for the active segments whose garbage is worth copying for.
     pub(crate) fn seal_wasteful(&self, census: &Census) {
-        for appender in [&self.active, &self.volatile, &self.copies] {
+        for appender in self.appenders() {
             appender.lock().take_if(|appender| {
                 let segment = appender.segment();
                 // A secure delete would miss the stale end of a sealed segment.
@@ -116,14 +115,17 @@ impl ValueLog {
         }
     }
 
-    /// Starts a count of live bytes. Segments that are sealed now can only lose values.
+    /// Starts a count of live bytes, whose view of the pointers must be created after this. Segments that are sealed now
+    /// can only lose values.
     pub(crate) fn census(&self) -> Census {
         // Read before the appenders, so that a segment created in between is not mistaken for a sealed one.
         let segments = self.segments();
-        let appended = [self.active.lock(), self.volatile.lock(), self.copies.lock()]
-            .map(|appender| appender.as_ref().map(|appender| appender.segment().number));
+        let appended: Vec<u64> = self
+            .appenders()
+            .filter_map(|appender| Some(appender.lock().as_ref()?.segment().number))
+            .collect();
         let counted = segments.iter().map(|(&number, segment)| {
-            let is_sealed = !appended.contains(&Some(number));
+            let is_sealed = !appended.contains(&number) && !segment.has_pending();
             (number, Counted { number, is_sealed, live: 0, bytes: segment.bytes() })
         });
         Census { segments: counted.collect() }

@@ -17,8 +17,7 @@ impl ValueLog {
     /// Keeps new values out of all segments that exist, and out of all numbers below this one. Call it before any append.
     pub(crate) fn begin_at(&self, number: u64) {
         self.next_segment.fetch_max(number, Ordering::Relaxed);
-        *self.active.lock() = None;
-        *self.copies.lock() = None;
+        self.appenders().for_each(|appender| *appender.lock() = None);
     }
 
     /// Retires the segments whose files were deleted or truncated since the last call, and returns their

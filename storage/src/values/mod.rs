@@ -7,11 +7,13 @@
 //! find. Volatile values are the exception: writes do not wait for them, so a machine crash before they are
 //! synced may leave dangling pointers (broker/design/value-log.md).
 //!
-//! One thread appends, and any number read. broker/design/value-log.md has the rationale and measurements.
+//! Threads that append at the same time use different segments, and any number read. broker/design/value-log.md has the
+//! rationale and measurements.
 
 mod buffer;
 mod cleaning;
 mod lost_files;
+mod pending;
 mod prefetch;
 mod segment;
 mod spares;
@@ -30,6 +32,7 @@ use bytes::Bytes;
 use levee_protocol::reader::ByteReader;
 use parking_lot::{Mutex, RwLock};
 
+use self::pending::PendingAppend;
 use self::segment::Appender;
 use self::spares::Spares;
 use self::wipe::{Pins, SegmentMap};
@@ -41,6 +44,7 @@ use crate::write::space::now;
 
 pub(crate) use self::buffer::AlignedBuffer;
 pub(crate) use self::cleaning::Census;
+pub(crate) use self::pending::StoredValue;
 pub(crate) use self::segment::{Segment, WriteMode, has_corrupt_header};
 pub(crate) use self::wipe::{LiveRanges, Usage, ValuePin};
 
@@ -101,6 +105,8 @@ pub(crate) type GroupValue<'a> = (GroupFilter, &'a [u8]);
 /// A snapshot of the segments by number. Its files stay readable while it is held.
 pub(crate) type Segments = Arc<BTreeMap<u64, Arc<Segment>>>;
 
+type ActiveSegment = Mutex<Option<Appender>>;
+
 pub(crate) struct ValueLog {
     dir: PathBuf,
     /// The upper bound of `segment_bytes`.
@@ -111,13 +117,13 @@ pub(crate) struct ValueLog {
     /// The size of the largest segment when one was last added or removed.
     largest_bytes: AtomicU64,
     segments: RwLock<Segments>,
-    /// The active segment. Only the writer appends to it.
-    active: Mutex<Option<Appender>>,
-    /// The active segment for volatile values.
-    volatile: Mutex<Option<Appender>>,
-    /// The active segment for copies of values and of inline blocks. Like the others, it is sealed only at the
-    /// start of a call, when the pointers to all earlier copies are in the database.
-    copies: Mutex<Option<Appender>>,
+    /// The active segments, one for each concurrent append, because a file system extends a file for one write at a time.
+    active: Vec<ActiveSegment>,
+    /// The same for volatile values.
+    volatile: Vec<ActiveSegment>,
+    /// The active segment for copies of values and of inline blocks. Only the thread that cleans appends to it, and writes
+    /// their pointers before its next count.
+    copies: ActiveSegment,
     /// How long the last paced write took.
     write_delay: Mutex<Duration>,
     next_segment: AtomicU64,
@@ -143,7 +149,7 @@ impl ValueLog {
         let segments = log.segments();
         let newest = segments.values().rfind(|segment| segment.writes == WriteMode::Synced);
         if let Some(newest) = newest.filter(|newest| newest.bytes() < log.segment_bytes()) {
-            *log.active.get_mut() = Some(Appender::resume(Arc::clone(newest))?);
+            *log.active[0].get_mut() = Some(Appender::resume(Arc::clone(newest))?);
         }
         // Otherwise every restart would leave a small segment of copies behind.
         let mut older = segments.values().rev().filter(|segment| segment.writes == WriteMode::Synced).skip(1);
@@ -178,8 +184,8 @@ impl ValueLog {
             disk_bytes: AtomicU64::new(u64::MAX),
             largest_bytes: AtomicU64::new(largest_of(&segments)),
             segments: RwLock::new(Arc::new(segments)),
-            active: Mutex::new(None),
-            volatile: Mutex::new(None),
+            active: vec![Mutex::new(None)],
+            volatile: vec![Mutex::new(None)],
             copies: Mutex::new(None),
             write_delay: Mutex::new(PACED_PAUSE_MAX),
             next_segment: AtomicU64::new(next_segment),
@@ -191,24 +197,27 @@ impl ValueLog {
         })
     }
 
-    /// Appends values and returns their pointers once they are on stable storage.
-    ///
-    /// All values of a call go to one segment, and a full segment is sealed only at the start of a call. By
-    /// then the pointers of every earlier call are in the database, so a value that cleaning finds
-    /// unreferenced in a sealed segment stays unreferenced.
-    pub(crate) fn append(&self, values: &[GroupValue<'_>]) -> io::Result<Vec<ValuePointer>> {
+    /// Allows this many appends at once.
+    pub(crate) fn with_appenders(mut self, count: usize) -> Self {
+        self.active.resize_with(count, Mutex::default);
+        self.volatile.resize_with(count, Mutex::default);
+        self
+    }
+
+    /// Appends values to one segment, and returns once they are on stable storage.
+    pub(crate) fn append(&self, values: &[GroupValue<'_>]) -> io::Result<Vec<StoredValue>> {
         self.spares.lock().count_appended(values);
         self.append_to(&self.active, WriteMode::Synced, values)
     }
 
     /// Appends volatile values, which are on stable storage after the next [`sync`](Self::sync).
-    pub(crate) fn append_volatile(&self, values: &[GroupValue<'_>]) -> io::Result<Vec<ValuePointer>> {
+    pub(crate) fn append_volatile(&self, values: &[GroupValue<'_>]) -> io::Result<Vec<StoredValue>> {
         self.append_to(&self.volatile, WriteMode::Volatile, values)
     }
 
-    /// Like `append`, for the background thread, so that the writer does not wait for it.
+    /// Like `append`, for the thread that cleans, so that no commit waits for it.
     pub(crate) fn append_copies(&self, values: &[GroupValue<'_>]) -> io::Result<Vec<ValuePointer>> {
-        self.append_to(&self.copies, WriteMode::Synced, values)
+        self.unsealed(&mut self.copies.lock(), WriteMode::Synced)?.append(values)
     }
 
     /// Like `append_copies`, in writes of about `step_bytes` with pauses between them, so that no commit waits long for the
@@ -265,13 +274,21 @@ impl ValueLog {
         self.segments().values().try_for_each(|segment| segment.sync())
     }
 
+    /// Prefers the first segments, so that the others begin only under a load that needs them.
     fn append_to(
         &self,
-        appender: &Mutex<Option<Appender>>,
+        active: &[ActiveSegment],
         writes: WriteMode,
         values: &[GroupValue<'_>],
-    ) -> io::Result<Vec<ValuePointer>> {
-        self.unsealed(&mut appender.lock(), writes)?.append(values)
+    ) -> io::Result<Vec<StoredValue>> {
+        let mut free = active.iter().find_map(Mutex::try_lock).unwrap_or_else(|| active[0].lock());
+        let appender = self.unsealed(&mut free, writes)?;
+        let pending = PendingAppend::begin(appender.segment());
+        Ok(pending.into_values(appender.append(values)?))
+    }
+
+    fn appenders(&self) -> impl Iterator<Item = &ActiveSegment> {
+        self.active.iter().chain(&self.volatile).chain([&self.copies])
     }
 
     /// The appender for the values of one call. Begins a segment if the last one is full.

@@ -84,6 +84,8 @@ pub(crate) struct Segment {
     is_watched: AtomicBool,
     /// The groups that may have bytes in each part of the file.
     pub(super) groups: Mutex<WindowGroups>,
+    /// Where the [pending](super::pending) appends begin, in ascending order.
+    pub(super) pending: Mutex<Vec<u64>>,
     /// The buffer pool for reads.
     memory: Arc<BufferPool>,
 }
@@ -137,6 +139,7 @@ impl Segment {
             is_retired,
             is_watched,
             groups,
+            pending: Mutex::default(),
             memory,
         }
     }

@@ -76,7 +76,7 @@ impl ValueLog {
         drop(spares);
         // After the spares, because an appender may just have taken one.
         let mut is_shorter = false;
-        for appender in [&self.active, &self.copies] {
+        for appender in self.appenders() {
             let cut =
                 || appender.lock().as_mut().map_or(Ok(false), |open| open.cut_stale(bytes_max, FREED_BYTES));
             while cut()? {

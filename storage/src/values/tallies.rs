@@ -71,6 +71,13 @@ impl PointerChanges {
         self.add(from, to.max(from), if is_short { Accuracy::TooHigh } else { Accuracy::Outdated });
     }
 
+    pub(crate) fn extend(&mut self, other: Self) {
+        self.written += other.written;
+        if !self.is_full() {
+            self.ranges.extend(other.ranges);
+        }
+    }
+
     fn add(&mut self, first: &[u8], last: &[u8], accuracy: Accuracy) {
         if !self.is_full() {
             self.ranges.insert((Position::of(first), Position::of(last), accuracy));

@@ -19,7 +19,11 @@ fn of_any_group(values: &[Vec<u8>]) -> Vec<GroupValue<'_>> {
 }
 
 fn append(log: &ValueLog, number: u8, bytes: usize) -> ValuePointer {
-    log.append(&of_any_group(&[value(number, bytes)])).unwrap()[0]
+    log.append(&of_any_group(&[value(number, bytes)])).unwrap()[0].pointer
+}
+
+fn pointers(appended: io::Result<Vec<StoredValue>>) -> Vec<ValuePointer> {
+    appended.unwrap().iter().map(|value| value.pointer).collect()
 }
 
 fn read(log: &ValueLog, place: ValuePointer) -> Option<Vec<u8>> {
@@ -37,7 +41,7 @@ fn values_are_read_back_also_after_the_log_was_opened_again() {
     let places: Vec<ValuePointer> = {
         let log = ValueLog::open(dir.path(), SEGMENT_BYTES, Arc::default()).unwrap();
         let values: Vec<Vec<u8>> = sizes.iter().map(|bytes| value(7, *bytes)).collect();
-        log.append(&of_any_group(&values)).unwrap()
+        pointers(log.append(&of_any_group(&values)))
     };
 
     let log = ValueLog::open(dir.path(), SEGMENT_BYTES, Arc::default()).unwrap();
@@ -215,7 +219,7 @@ fn a_wipe_spares_the_garbage_of_other_groups_and_learns_them_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let open = || ValueLog::open(dir.path(), 64 << 20, Arc::default()).unwrap();
     let [erasing, other] = [16, 17].map(|group| GroupFilter::of(GroupId(group)));
-    let put = |log: &ValueLog, group| log.append(&[(group, &value(1, 1 << 20))]).unwrap()[0];
+    let put = |log: &ValueLog, group| log.append(&[(group, &value(1, 1 << 20))]).unwrap()[0].pointer;
     let wipe = |log: &ValueLog, live: &[ValuePointer]| {
         let mut ranges = LiveRanges::new(&BTreeMap::from([(1, log.segments()[&1].bytes())]));
         live.iter().for_each(|place| ranges.add(other, *place));
@@ -264,7 +268,7 @@ fn survivors_of_the_emptiest_segments_are_copied_when_most_of_the_log_is_garbage
     let rows: Vec<Vec<ValuePointer>> = (0..6_u8)
         .map(|number| {
             let values: Vec<Vec<u8>> = (0..10).map(|_| value(number, 8192)).collect();
-            log.append(&of_any_group(&values)).unwrap()
+            pointers(log.append(&of_any_group(&values)))
         })
         .collect();
     append(&log, 9, 1);
@@ -319,7 +323,7 @@ fn little_garbage_is_copied_only_on_a_full_disk_and_only_if_that_frees_space() {
     let dir = tempfile::tempdir().unwrap();
     let log = ValueLog::open(dir.path(), SEGMENT_BYTES, Arc::default()).unwrap();
     let live = [200_000, 100_000, 1000]
-        .map(|dead| log.append(&of_any_group(&[value(1, 600_000), value(2, dead)])).unwrap()[0]);
+        .map(|dead| log.append(&of_any_group(&[value(1, 600_000), value(2, dead)])).unwrap()[0].pointer);
     log.seal_full();
     let mut census = log.census();
     live.iter().for_each(|place| census.count(place.segment, place.len.into()));
@@ -357,7 +361,7 @@ fn an_active_segment_is_sealed_for_its_garbage_but_not_with_a_stale_end_and_is_c
 fn a_corrupt_header_costs_no_value() {
     let dir = tempfile::tempdir().unwrap();
     let log = ValueLog::open(dir.path(), SEGMENT_BYTES, Arc::default()).unwrap();
-    let place = log.append(&[(GroupFilter::ALL, b"value")]).unwrap()[0];
+    let place = log.append(&[(GroupFilter::ALL, b"value")]).unwrap()[0].pointer;
     let path = dir.path().join(format!("{:020}.values", 1));
     let mut bytes = fs::read(&path).unwrap();
     bytes[14] ^= 1;
@@ -385,13 +389,13 @@ fn volatile_values_use_separate_segments_that_are_not_continued_after_a_restart(
     let dir = tempfile::tempdir().unwrap();
     let log = ValueLog::open(dir.path(), SEGMENT_BYTES, Arc::default()).unwrap();
     let kept = append(&log, 1, 5000);
-    let volatile = log.append_volatile(&of_any_group(&[value(2, 10_001), value(3, 70_000)])).unwrap();
+    let volatile = pointers(log.append_volatile(&of_any_group(&[value(2, 10_001), value(3, 70_000)])));
     let behind = append(&log, 4, 5000);
     log.sync().unwrap();
     drop(log);
 
     let log = ValueLog::open(dir.path(), SEGMENT_BYTES, Arc::default()).unwrap();
-    let later = log.append_volatile(&of_any_group(&[value(5, 5000)])).unwrap()[0];
+    let later = log.append_volatile(&of_any_group(&[value(5, 5000)])).unwrap()[0].pointer;
 
     assert_eq!([kept.segment, volatile[0].segment, volatile[1].segment, behind.segment], [1, 2, 2, 1]);
     assert!(later.segment > 2);
@@ -404,4 +408,39 @@ fn volatile_values_use_separate_segments_that_are_not_continued_after_a_restart(
     census.count(kept.segment, kept.len.into());
     log.remove_dead(&census).unwrap();
     assert!(!dir.path().join(format!("{:020}.volatile", 2)).exists());
+}
+
+#[test]
+fn a_value_is_no_garbage_until_its_pointer_could_have_been_written() {
+    let dir = tempfile::tempdir().unwrap();
+    let log = ValueLog::open(dir.path(), SEGMENT_BYTES, Arc::default()).unwrap();
+    append(&log, 1, 5000);
+    let pending = log.append(&of_any_group(&[value(2, 5000)])).unwrap();
+    let place = pending[0].pointer;
+    append(&log, 3, 100_000);
+    log.seal_full();
+    let segment = log.segment(place).unwrap();
+
+    assert!(!is_sealed(&log, place));
+    assert_eq!(segment.settled_bytes(), place.offset);
+
+    drop(pending);
+    assert!(is_sealed(&log, place));
+    assert_eq!(segment.settled_bytes(), segment.bytes());
+}
+
+#[test]
+fn an_append_begins_another_segment_only_while_the_first_is_busy() {
+    let dir = tempfile::tempdir().unwrap();
+    let log = ValueLog::open(dir.path(), SEGMENT_BYTES, Arc::default()).unwrap().with_appenders(2);
+    let before = append(&log, 1, 5000);
+
+    let busy = log.active[0].lock();
+    let beside = append(&log, 2, 5000);
+    drop(busy);
+
+    assert_ne!(beside.segment, before.segment);
+    assert_eq!(append(&log, 3, 5000).segment, before.segment);
+    assert_eq!(read(&log, beside), Some(value(2, 5000)));
+    assert!(!is_sealed(&log, beside));
 }

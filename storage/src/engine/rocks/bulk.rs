@@ -5,11 +5,11 @@ use std::sync::atomic::Ordering;
 
 use super::{RocksEngine, value_log};
 use crate::engine::keys::Table;
-use crate::engine::{Durability, Operation, ValueDurability, WriteSet};
+use crate::engine::{Durability, NewBlock, Operation, ValueDurability, WriteSet};
 use crate::error::Error;
+use crate::failpoints::{self, Failpoint};
 use crate::gc::group_filter::GroupFilter;
 use crate::options::Payloads;
-use crate::values::{GroupValue, ValuePointer};
 
 /// A write with fewer bytes of durable values always stays in RocksDB.
 const BULK_BYTES_MIN: usize = 16 << 10;
@@ -21,82 +21,91 @@ const LARGE_WRITE_SCORE: u32 = 4;
 const LONE_BLOCK_FACTOR: usize = 4;
 
 impl RocksEngine {
-    /// Appends the large values of a set to the value log, and the small ones if that costs no extra fsync.
-    pub(super) fn append_bulk(&self, set: &WriteSet, durability: Durability) -> Result<BulkPointers, Error> {
-        let durable_bytes = bulk_bytes(set, durability);
-        let bytes_min = self.next_threshold(durable_bytes, self.lone_block_bytes(set), durability);
-        let takes_small = self.inline.is_tracking() && durable_bytes >= bytes_min;
-        let append = |wanted: ValueDurability| {
-            let large = set.operations.iter().filter_map(|operation| large_value(operation, takes_small));
-            let bulk: Vec<GroupValue<'_>> =
-                large.filter(|(keep, _)| *keep == wanted).map(|(_, value)| value).collect();
-            let bytes: usize = bulk.iter().map(|(_, value)| value.len()).sum();
-            match wanted {
-                _ if self.options.payloads != Payloads::ValueLog || bulk.is_empty() => Ok(Vec::new()),
-                ValueDurability::Durable if bytes < bytes_min => Ok(Vec::new()),
-                ValueDurability::Durable => self.values.append(&bulk),
-                ValueDurability::Volatile => self.values.append_volatile(&bulk),
-            }
+    /// Appends those blocks of a set to the value log that belong there, and are not there yet.
+    pub(super) fn append_bulk(&self, set: &mut WriteSet, awaited: Durability) -> Result<(), Error> {
+        let bytes_min = match awaited {
+            Durability::Ordered => BULK_BYTES_MIN,
+            Durability::Synced => self.next_threshold(set),
         };
-        let places = |wanted| append(wanted).map(Vec::into_iter).map_err(value_log);
-        Ok(BulkPointers {
-            durable: places(ValueDurability::Durable)?,
-            volatile: places(ValueDurability::Volatile)?,
-            takes_small,
-        })
+        let blocks = set.operations.iter_mut().filter_map(|operation| match operation {
+            Operation::Put { table: Table::Blocks, key, value, keep, stored: stored @ None, .. } => {
+                Some(NewBlock { group: GroupFilter::of_key(key), bytes: value, keep: *keep, stored })
+            }
+            _ => None,
+        });
+        self.append_blocks(blocks.collect(), bytes_min, awaited)
+    }
+
+    /// Appends the large blocks, the durable ones only if they have `bytes_min` together. Small ones join those, because that
+    /// costs no extra fsync. They count only if no publisher waits for the write, as in a snapshot import.
+    fn append_blocks(
+        &self,
+        mut blocks: Vec<NewBlock<'_>>,
+        bytes_min: usize,
+        awaited: Durability,
+    ) -> Result<(), Error> {
+        if self.options.payloads != Payloads::ValueLog {
+            return Ok(());
+        }
+        let takes_small = self.inline.is_tracking();
+        let counts_small = takes_small && awaited == Durability::Ordered;
+        let is_large = |block: &NewBlock<'_>| block.bytes.len() >= value_bytes_min(block.keep);
+        let counted = blocks
+            .iter()
+            .filter(|block| block.keep == ValueDurability::Durable && (counts_small || is_large(block)));
+        let is_bulk = counted.map(|block| block.bytes.len()).sum::<usize>() >= bytes_min;
+        blocks.retain(|block| match block.keep {
+            ValueDurability::Durable => is_bulk && (takes_small || is_large(block)),
+            ValueDurability::Volatile => is_large(block),
+        });
+        if blocks.is_empty() {
+            return Ok(());
+        }
+        blocks.sort_by_key(|block| block.keep == ValueDurability::Volatile);
+        for blocks in blocks.chunk_by_mut(|block, next| block.keep == next.keep) {
+            let values = Vec::from_iter(blocks.iter().map(|block| (block.group, block.bytes)));
+            let appended = match blocks[0].keep {
+                ValueDurability::Durable => self.values.append(&values),
+                ValueDurability::Volatile => self.values.append_volatile(&values),
+            };
+            for (block, value) in blocks.iter_mut().zip(appended.map_err(value_log)?) {
+                *block.stored = Some(value);
+            }
+        }
+        failpoints::reached(Failpoint::ValuesAppended);
+        Ok(())
     }
 
     /// The size of the one block that is cheaper to write twice than to wait for a second slow sync. Several large blocks in one
     /// write are the sign of a pipelined load, which needs the disk's bandwidth.
-    fn lone_block_bytes(&self, set: &WriteSet) -> usize {
-        if !self.has_slow_syncs() {
-            return 0;
+    fn lone_block_bytes_max(&self) -> usize {
+        if self.has_slow_syncs() {
+            LONE_BLOCK_FACTOR.saturating_mul(self.options.inline_write_bytes)
+        } else {
+            0
         }
-        let largest = durable_sizes(set, false).max();
-        largest.filter(|bytes| bytes / LONE_BLOCK_FACTOR < self.options.inline_write_bytes).unwrap_or(0)
     }
 
-    /// The threshold for the next write, which has this many bytes of durable values. Needs the pointer lock.
-    fn next_threshold(&self, bytes: usize, uncounted: usize, durability: Durability) -> usize {
-        if durability == Durability::Ordered {
-            return BULK_BYTES_MIN;
-        }
-        let inline_bytes = self.options.inline_write_bytes.max(BULK_BYTES_MIN).saturating_add(uncounted);
-        let score = self.pipelining_score.load(Ordering::Relaxed);
-        let next = if bytes >= inline_bytes { score + LARGE_WRITE_SCORE } else { score.saturating_sub(1) };
+    /// The threshold for a set that a publisher waits for, which then counts towards the load's score.
+    fn next_threshold(&self, set: &WriteSet) -> usize {
+        let largest = large_durable_sizes(set).max();
+        let uncounted = largest.filter(|bytes| *bytes < self.lone_block_bytes_max()).unwrap_or(0);
+        let (threshold, score) = (self.threshold(uncounted), self.pipelining_score.load(Ordering::Relaxed));
+        let is_large = large_durable_sizes(set).sum::<usize>() >= self.inline_bytes(uncounted);
+        let next = if is_large { score + LARGE_WRITE_SCORE } else { score.saturating_sub(1) };
         self.pipelining_score.store(next.min(2 * LARGE_WRITE_SCORE), Ordering::Relaxed);
+        threshold
+    }
+
+    fn threshold(&self, uncounted: usize) -> usize {
+        let is_pipelined = self.pipelining_score.load(Ordering::Relaxed) > LARGE_WRITE_SCORE;
         // If the move falls behind, a flush writes the blocks a third time.
         let is_move_current = self.inline.has_less_than(self.options.write_buffer_bytes / 3);
-        if score <= LARGE_WRITE_SCORE && is_move_current { inline_bytes } else { BULK_BYTES_MIN }
-    }
-}
-
-/// The pointers to the large values of a set, per kind and in set order. Empty for a kind that stays in
-/// RocksDB.
-#[derive(Clone)]
-pub(super) struct BulkPointers {
-    durable: std::vec::IntoIter<ValuePointer>,
-    volatile: std::vec::IntoIter<ValuePointer>,
-    /// Whether durable values of any size are included.
-    takes_small: bool,
-}
-
-impl BulkPointers {
-    pub(super) fn is_empty(&self) -> bool {
-        self.durable.len() + self.volatile.len() == 0
+        if !is_pipelined && is_move_current { self.inline_bytes(uncounted) } else { BULK_BYTES_MIN }
     }
 
-    /// The size of the values that were appended.
-    pub(super) fn value_bytes(&self) -> usize {
-        self.durable.as_slice().iter().chain(self.volatile.as_slice()).map(|place| place.len as usize).sum()
-    }
-
-    /// The pointer for the set's next operation, if its value was appended.
-    pub(super) fn next(&mut self, operation: &Operation) -> Option<ValuePointer> {
-        match large_value(operation, self.takes_small)?.0 {
-            ValueDurability::Durable => self.durable.next(),
-            ValueDurability::Volatile => self.volatile.next(),
-        }
+    fn inline_bytes(&self, uncounted: usize) -> usize {
+        self.options.inline_write_bytes.max(BULK_BYTES_MIN).saturating_add(uncounted)
     }
 }
 
@@ -109,23 +118,14 @@ const fn value_bytes_min(keep: ValueDurability) -> usize {
     }
 }
 
-/// The value of a put that may go to the value log.
-fn large_value(operation: &Operation, takes_small: bool) -> Option<(ValueDurability, GroupValue<'_>)> {
-    let Operation::Put { table: Table::Blocks, key, value, keep, .. } = operation else { return None };
-    let is_taken =
-        value.len() >= value_bytes_min(*keep) || (takes_small && *keep == ValueDurability::Durable);
-    is_taken.then(|| (*keep, (GroupFilter::of_key(key), &value[..])))
-}
-
-/// The bytes of durable blocks that count towards a synced append. Small ones count only if no publisher waits
-/// for the write, as in a snapshot import.
-fn bulk_bytes(set: &WriteSet, durability: Durability) -> usize {
-    durable_sizes(set, durability == Durability::Ordered).sum()
-}
-
-fn durable_sizes(set: &WriteSet, takes_small: bool) -> impl Iterator<Item = usize> {
-    let values = set.operations.iter().filter_map(move |put| large_value(put, takes_small));
-    values.filter(|(keep, _)| *keep == ValueDurability::Durable).map(|(_, (_, value))| value.len())
+fn large_durable_sizes(set: &WriteSet) -> impl Iterator<Item = usize> {
+    let sizes = set.operations.iter().filter_map(|operation| match operation {
+        Operation::Put { table: Table::Blocks, value, keep: ValueDurability::Durable, .. } => {
+            Some(value.len())
+        }
+        _ => None,
+    });
+    sizes.filter(|bytes| *bytes >= value_bytes_min(ValueDurability::Durable))
 }
 
 #[cfg(test)]

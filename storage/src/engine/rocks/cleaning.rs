@@ -95,7 +95,6 @@ impl RocksEngine {
         let victims = self.values.victims(&census, pressure);
         if victims.is_empty() {
             if pressure.excess() > 0 {
-                let _nothing_in_between = self.pointer_lock.lock();
                 self.values.seal_wasteful(&census);
             }
             return Ok(removed);

@@ -1,8 +1,8 @@
 //! Reads the pointers that the [tallies](crate::values::tallies) need: all of them once after a start, in steps, and then those
 //! in the ranges that have changed.
 //!
-//! A write records its changes under the pointer lock. A count takes them and creates its iterator under that lock too, so the
-//! tallies that it keeps and those that it reads describe the same moment.
+//! A count takes the changes that writes have recorded, and creates its iterator, while no write runs. So the tallies that it keeps
+//! and those that it reads describe the same moment.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -46,7 +46,7 @@ impl RocksEngine {
             return Ok(false);
         }
         self.with_database(|_| {
-            let no_write = self.pointer_lock.lock();
+            let no_write = self.writes.write();
             let db = self.mark_changes(counts);
             let (mut reader, segments) = (PointerReader::new(&db), self.values.segments());
             drop(no_write);
@@ -67,10 +67,11 @@ impl RocksEngine {
     pub(super) fn count_live(&self, between: &mut dyn FnMut()) -> Result<Census, Error> {
         let counts = &mut *self.counts.lock();
         self.with_database(|_| {
-            let no_write = self.pointer_lock.lock();
             self.values.seal_full();
+            let mut census = self.values.census();
+            let no_write = self.writes.write();
             let db = self.mark_changes(counts);
-            let (mut reader, mut census) = (PointerReader::new(&db), self.values.census());
+            let mut reader = PointerReader::new(&db);
             drop(no_write);
             if counts.tallies.begin_pass(POINTERS_PER_PASS) {
                 self.request_pass();

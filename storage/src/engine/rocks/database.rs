@@ -110,8 +110,8 @@ impl Database {
         Ok(rows)
     }
 
-    /// Writes `batch`, which was made from `set`, together with the redundant copies of its rows. Returns the sequence
-    /// number of its last row, or a lower one if another thread has written meanwhile.
+    /// Writes `batch`, which was made from `set`, together with the redundant copies of its rows. Returns a sequence
+    /// number that its sync covers. That includes its last row, unless it is synced beside another write.
     pub(super) fn commit(
         &self,
         mut batch: WriteBatch,
@@ -126,12 +126,14 @@ impl Database {
         self.wal_space.count(&batch);
         let mut options = WriteOptions::default();
         options.set_sync(how == Durability::Synced);
-        let sequence = self.db.latest_sequence_number() + batch.len() as u64;
+        // A later number could be that of another thread's row, which the sync has missed.
+        let synced =
+            (how == Durability::Synced).then(|| self.db.latest_sequence_number() + batch.len() as u64);
         self.db.write_opt(batch, &options)?;
         if self.has_lost() {
             self.forget_removed_groups(set);
         }
-        Ok(sequence)
+        Ok(synced.unwrap_or_else(|| self.db.latest_sequence_number()))
     }
 
     fn forget_removed_groups(&self, set: &WriteSet) {

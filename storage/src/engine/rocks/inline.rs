@@ -59,7 +59,7 @@ pub(super) enum InlineChange<'a> {
 /// The blocks that are in the `blocks` table.
 #[derive(Default)]
 pub(super) struct InlineBlocks {
-    /// Set once, under the engine's pointer lock, so that every write is either tracked or in the backlog.
+    /// Set once, while no write runs, so that every write is either tracked or in the backlog.
     is_tracking: AtomicBool,
     needs_compaction: AtomicBool,
     state: Mutex<Tracked>,
@@ -102,7 +102,7 @@ impl InlineBlocks {
         }
     }
 
-    /// Whether the row is known to have this value, without a read. Needs the engine's pointer lock.
+    /// Whether the row is known to have this value, without a read.
     pub(super) fn has_copy(&self, key: &[u8], value: &[u8]) -> bool {
         let state = self.state.lock();
         let copy = state.blocks.get(key).and_then(|block| block.copy.as_deref());
@@ -214,7 +214,7 @@ impl RocksEngine {
         write: &mut dyn FnMut(WriteSet) -> Result<(), Error>,
     ) -> Result<MoveProgress, Error> {
         if !self.inline.is_tracking() {
-            let _no_write_in_between = self.pointer_lock.lock();
+            let _no_write_in_between = self.writes.write();
             self.inline.state.lock().begin_backlog();
             self.inline.is_tracking.store(true, Ordering::Release);
         }

@@ -60,8 +60,10 @@ impl RocksEngine {
         if doubtful.is_empty() {
             return Ok(());
         }
-        // A write in progress may add pointers into a segment that was just retired.
-        drop(self.pointer_lock.lock());
+        // The next call finds the pointers that are still to be written.
+        let segments = self.values.segments();
+        let has_pending = |number: &&u64| segments.get(number).is_some_and(|segment| segment.has_pending());
+        self.segments_to_recheck.lock().extend(doubtful.iter().filter(has_pending));
         self.each_decodable_pointer(&mut |key, place| {
             // Cleaning may have moved the value since the cursor was created.
             let is_current = || Self::pointer(&self.db(), key).is_ok_and(|now| now == Some(place));

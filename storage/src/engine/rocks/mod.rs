@@ -24,8 +24,8 @@ mod wal_space;
 mod wal_sync;
 mod wal_wipe;
 mod wipe;
+mod write;
 
-use std::cell::LazyCell;
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -35,13 +35,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use levee_protocol::ids::GroupId;
-use parking_lot::{Mutex, ReentrantMutex, RwLock};
-use rocksdb::{LiveFile, Snapshot, WriteBatch};
+use parking_lot::{Mutex, RwLock};
+use rocksdb::{LiveFile, Snapshot};
 
-use self::bulk::BulkPointers;
 use self::cursor::{BlocksCursor, RocksCursor, ValueReader, read_options};
 use self::database::Database;
-use self::inline::{InlineBlocks, InlineChange};
+use self::inline::InlineBlocks;
 pub(crate) use self::salvage::directories;
 pub(crate) use self::salvage::set_aside::{DIR as SET_ASIDE_DIR, bytes_below};
 pub(crate) use self::salvage::start::{Damage, mend, only_copy};
@@ -57,8 +56,8 @@ use crate::disk_waits;
 use crate::engine::keys::{self, KeyRange, Keyspace, Table};
 use crate::engine::sync_mark::SyncMark;
 use crate::engine::{
-    Cursor, DiskUsage, Durability, Engine, MoveProgress, Operation, Pause, Position, PreparedSync, Scan,
-    Value, View, WriteSet,
+    Cursor, DiskUsage, Durability, Engine, MoveProgress, Pause, Position, PreparedSync, Scan, Value, View,
+    WriteSet,
 };
 use crate::error::Error;
 use crate::failpoints::{self, Failpoint};
@@ -86,12 +85,8 @@ const FILLER_KEY: &[u8] = b"filler";
 /// ranges are left to RocksDB, which compacts only while it is written to.
 const DEAD_ROW_BYTES_MIN: u64 = 64 << 20;
 const DEAD_ROW_BYTES_MIN_IDLE: u64 = 4 << 20;
-/// The maximum number of tracked deleted ranges of small rows.
-const DEAD_ROWS_MAX: usize = 4096;
 /// The number of attempts a reader makes when cleaning moves a value concurrently.
 const MOVES_MAX: usize = 8;
-/// The room in a batch for an operation's pointer or redundant row. A batch that grows is copied.
-const ADDED_ROW_BYTES: usize = 48;
 
 /// Visitor that receives a key of `blocks` and its value pointer.
 type PointerVisitor<'a> = dyn FnMut(&[u8], ValuePointer) -> Result<(), Error> + 'a;
@@ -108,12 +103,12 @@ pub(crate) struct RocksEngine {
     garbage_bytes: AtomicU64,
     /// Ranges of small rows that were deleted, and may still take space.
     dead_rows: Mutex<Vec<(Table, KeyRange)>>,
-    /// Held from appending values until their pointers are in the database, and during a salvage. Reentrant,
-    /// because a write may start one.
-    pointer_lock: ReentrantMutex<()>,
+    /// Shared by writes until they have recorded their changes. A salvage holds it alone, and so does whatever needs the database
+    /// and those records to agree.
+    writes: RwLock<()>,
     /// Every write of a pointer must be recorded here, or cleaning could free its segment.
     pointer_changes: Mutex<PointerChanges>,
-    /// Locked before `pointer_lock`.
+    /// Locked before `writes`.
     counts: Mutex<counting::Counts>,
     salvages: Salvages,
     saved: Mutex<state_file::Saved>,
@@ -122,7 +117,7 @@ pub(crate) struct RocksEngine {
     pipelining_score: AtomicU32,
     /// Whether a sync takes long, as on a cloud volume.
     has_slow_syncs: AtomicBool,
-    /// RocksDB's sequence number after the last write of a set. Its own latest one may be that of another thread's filler row.
+    /// RocksDB's sequence number after the last write of a set, as far as a sync of that set covers it.
     position: AtomicU64,
     windows: Mutex<read_ahead::Windows>,
     wipes: Wipes,
@@ -140,7 +135,8 @@ impl RocksEngine {
         let db = start::open(dir, options)?;
         let mark = SyncMark::open(&dir.join(MARK_FILE)).map_err(|error| broken(error.to_string()))?;
         let values = ValueLog::open(&dir.join(VALUES_DIR), options.value_segment_bytes, Arc::clone(memory))
-            .map_err(|error| refused(dir, error))?;
+            .map_err(|error| refused(dir, error))?
+            .with_appenders(options.bulk_threads());
         let engine = Self::new(dir, options, db, values, Some(mark));
         engine.avoid_lost_segments().map_err(|error| refused(dir, error))?;
         engine.fit_segments()?;
@@ -160,7 +156,7 @@ impl RocksEngine {
             removed: AtomicBool::new(true),
             garbage_bytes: AtomicU64::new(0),
             dead_rows: Mutex::default(),
-            pointer_lock: ReentrantMutex::default(),
+            writes: RwLock::default(),
             pointer_changes: Mutex::default(),
             counts: Mutex::default(),
             salvages: Salvages::default(),
@@ -213,112 +209,6 @@ impl RocksEngine {
                 && file.end_key.as_ref().is_some_and(|end| *end <= range.to)
         };
         Ok(self.db().live_files()?.iter().any(is_within))
-    }
-
-    /// Writes a set with the durability `now`, for a caller that waits until it has the durability `awaited`.
-    fn write_set(&self, set: &WriteSet, awaited: Durability, now: Durability) -> Result<(), Error> {
-        let placing = self.pointer_lock.lock();
-        let places = self.append_bulk(set, awaited)?;
-        if !places.is_empty() {
-            failpoints::reached(Failpoint::ValuesAppended);
-        }
-        let removed = self.with_database(|db| {
-            let (batch, removed) = self.rocks_batch(db, set, places.clone())?;
-            self.position.store(db.commit(batch, set, now)?, Ordering::Relaxed);
-            Ok(removed)
-        })?;
-        self.inline.record(removed.inline);
-        drop(placing);
-        // Set after the write, so that the thread that clears the flag sees the deletion.
-        if removed.blocks {
-            self.removed.store(true, Ordering::Release);
-        }
-        if !removed.rows.is_empty() {
-            let mut dead_rows = self.dead_rows.lock();
-            dead_rows.extend(removed.rows);
-            dead_rows.truncate(DEAD_ROWS_MAX);
-        }
-        Ok(())
-    }
-
-    /// Converts the set to a RocksDB batch, and reports what it deletes. Needs the pointer lock until that is written.
-    fn rocks_batch<'a>(
-        &self,
-        db: &Database,
-        set: &'a WriteSet,
-        mut places: BulkPointers,
-    ) -> Result<(WriteBatch, Removed<'a>), Error> {
-        // Looking up a column family by name costs as much as a put, so do it lazily and once.
-        let mut families = [None; Table::ALL.len()];
-        let mut family = |table: Table| *families[table.slot()].get_or_insert_with(|| db.family(table));
-        let pointers = LazyCell::new(|| db.pointers());
-        let put_pointer = |batch: &mut WriteBatch, key: &[u8], place: ValuePointer| {
-            self.pointer_changes.lock().written(key);
-            batch.put_cf(*pointers, key, place.encode());
-        };
-        let (mut removed, mut moved) = (Removed::default(), Vec::new());
-        let row_bytes = set.bytes.saturating_sub(places.value_bytes());
-        let mut batch = WriteBatch::with_capacity_bytes(row_bytes + set.operations.len() * ADDED_ROW_BYTES);
-        for operation in &set.operations {
-            match operation {
-                Operation::Put { table, key, value, .. } => match places.next(operation) {
-                    Some(place) => put_pointer(&mut batch, key, place),
-                    None => {
-                        batch.put_cf(family(*table), key, value);
-                        if *table == Table::Blocks {
-                            removed.inline.push(InlineChange::Added { key: key.clone(), value });
-                        }
-                    }
-                },
-                Operation::Delete { table, key } => {
-                    batch.delete_cf(family(*table), key);
-                    if *table == Table::Blocks {
-                        batch.delete_cf(*pointers, key);
-                        self.pointer_changes.lock().deleted(key);
-                        removed.inline.push(InlineChange::Removed(key));
-                        removed.blocks = true;
-                    }
-                }
-                Operation::DeleteRange { table, range } => {
-                    batch.delete_range_cf(family(*table), &range.from, &range.to);
-                    match table {
-                        Table::Blocks => {
-                            batch.delete_range_cf(*pointers, &range.from, &range.to);
-                            self.pointer_changes.lock().deleted_range(&range.from, &range.to);
-                            removed.inline.push(InlineChange::RemovedRange(range.clone()));
-                            removed.blocks = true;
-                        }
-                        Table::BlockIndex | Table::Kept | Table::State => {
-                            removed.rows.push((*table, range.clone()));
-                        }
-                        Table::Entries | Table::HardState | Table::Node => {}
-                    }
-                }
-                Operation::Move { key, from, to } => {
-                    if Self::pointer(db, key)? == Some(*from) {
-                        put_pointer(&mut batch, key, *to);
-                    }
-                }
-                Operation::Link { key, source, place } => {
-                    if Self::pointer(db, source).is_ok_and(|now| now == Some(*place)) {
-                        put_pointer(&mut batch, key, *place);
-                    }
-                }
-                Operation::MoveInline { key, value, to } => {
-                    // An unreadable row stays, because an error here would stop the store.
-                    let row = || db.get_pinned_cf(db.family(Table::Blocks), key).ok().flatten();
-                    if self.inline.has_copy(key, value) || row().is_some_and(|row| row[..] == value[..]) {
-                        put_pointer(&mut batch, key, *to);
-                        moved.push(&key[..]);
-                        removed.inline.push(InlineChange::Removed(key));
-                    }
-                }
-            }
-        }
-        if !moved.is_empty() {
-            inline::delete_moved(&mut batch, family(Table::Blocks), &moved);
-        }
-        Ok((batch, removed))
     }
 
     fn pointer(db: &Database, key: &[u8]) -> Result<Option<ValuePointer>, Error> {
@@ -403,11 +293,11 @@ impl View for RocksEngine {
 
 impl Engine for RocksEngine {
     fn write(&self, set: WriteSet, durability: Durability) -> Result<(), Error> {
-        self.write_set(&set, durability, durability)
+        self.write_set(set, durability, durability)
     }
 
     fn write_before_sync(&self, set: WriteSet) -> Result<(), Error> {
-        self.write_set(&set, Durability::Synced, Durability::Ordered)
+        self.write_set(set, Durability::Synced, Durability::Ordered)
     }
 
     fn position(&self) -> Position {
@@ -625,17 +515,6 @@ impl View for RocksSnapshot<'_> {
     }
 }
 
-/// The deletions of a write.
-#[derive(Default)]
-struct Removed<'a> {
-    /// Whether any block is deleted.
-    blocks: bool,
-    /// Ranges of small rows.
-    rows: Vec<(Table, KeyRange)>,
-    /// The blocks that leave the `blocks` table or enter it, in set order.
-    inline: Vec<InlineChange<'a>>,
-}
-
 fn visit_pointers(places: &mut dyn Cursor, visit: &mut PointerVisitor<'_>) -> Result<(), Error> {
     while let Some((key, row)) = places.next()? {
         visit(key, decode_pointer(key, row)?)?;
@@ -688,6 +567,7 @@ mod tests {
     use std::fs::File;
 
     use super::*;
+    use crate::engine::Operation;
 
     #[test]
     fn an_export_does_not_pin_segments_of_other_groups() {

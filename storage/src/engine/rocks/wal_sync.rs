@@ -75,7 +75,7 @@ impl RocksEngine {
             return;
         };
         // A salvage holds this lock, and must find files that no longer change.
-        let _no_salvage = self.pointer_lock.lock();
+        let _no_salvage = self.writes.read();
         if offset < self.padded_bytes_max() && !db.is_stopped() {
             let mut batch = WriteBatch::default();
             batch.put_log_data(&[0; PAGE_BYTES as usize][..bytes]);

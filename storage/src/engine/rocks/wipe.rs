@@ -86,10 +86,12 @@ impl RocksEngine {
     /// Also waits until no reader has a view from before the call, which the compactions rely on.
     fn wipe_segments(&self, groups: GroupFilter, pause: &mut Pause<'_>) -> Result<(), Error> {
         let mut wiped = self.wipes.segments.lock();
-        let mut lengths: BTreeMap<u64, u64> = {
-            let _no_append_in_flight = self.pointer_lock.lock();
-            self.values.segments().iter().map(|(number, segment)| (*number, segment.bytes())).collect()
-        };
+        let mut lengths: BTreeMap<u64, u64> = self
+            .values
+            .segments()
+            .iter()
+            .map(|(number, segment)| (*number, segment.settled_bytes()))
+            .collect();
         wiped.retain(|number, _| lengths.contains_key(number));
         loop {
             let mut live = LiveRanges::new(&lengths);

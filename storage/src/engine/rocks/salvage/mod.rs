@@ -94,7 +94,7 @@ impl RocksEngine {
         if self.is_read_only() {
             return false;
         }
-        let _writes_wait = self.pointer_lock.lock();
+        let _writes_wait = self.writes.write();
         if db.is_stopped() {
             return !Arc::ptr_eq(db, &self.db());
         }
@@ -119,7 +119,7 @@ impl RocksEngine {
     }
 
     /// Replaces `old`, the current database, with one that lacks the damaged files. The caller holds
-    /// `pointer_lock`. After an error, the store may refuse all writes.
+    /// `writes` alone. After an error, the store may refuse all writes.
     fn salvage(&self, old: &Database, damaged: Vec<DamagedTable>) -> Result<(), Error> {
         let started = now();
         // This heals a damaged write-ahead log. If it fails, the check below decides what the log is worth.

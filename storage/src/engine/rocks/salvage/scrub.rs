@@ -80,7 +80,7 @@ impl RocksEngine {
     fn repair(&self, db: &Arc<Database>, found: &DamagedFile) -> Result<Vec<DamagedFile>, Error> {
         // Checked before writes pause, because it takes most of the time.
         let tables = tables::find_damaged(db, &self.dir, &mut log_progress())?;
-        let _writes_wait = self.pointer_lock.lock();
+        let _writes_wait = self.writes.write();
         if db.is_stopped() {
             // A read has started a salvage meanwhile.
             return Ok(Vec::new());

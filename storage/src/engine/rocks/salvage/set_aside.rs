@@ -156,7 +156,7 @@ pub(in crate::engine::rocks) fn release_tables(engine: &RocksEngine) {
     let tables = engine.dir.join(TABLES);
     if !engine.db().has_lost() && tables.exists() {
         // A salvage may be adding to them.
-        let _no_salvage = engine.pointer_lock.lock();
+        let _no_salvage = engine.writes.read();
         let db = engine.db();
         if !db.has_lost() && !db.is_stopped() {
             let _ = directories::remove(&tables);
