@@ -16,6 +16,7 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/syscall.h>
+#include <sys/uio.h>
 #include <unistd.h>
 
 static void wait_for_disk(void) {
@@ -70,6 +71,13 @@ ssize_t pwrite64(int file, const void *bytes, size_t count, off64_t offset) {
         wait_for_disk();
     }
     return syscall(SYS_pwrite64, file, bytes, count, offset);
+}
+
+ssize_t writev(int file, const struct iovec *pieces, int count) {
+    if (fcntl(file, F_GETFL) & O_DSYNC) {
+        wait_for_disk();
+    }
+    return syscall(SYS_writev, file, pieces, count);
 }
 
 int connect(int socket, const struct sockaddr *address, socklen_t length) {

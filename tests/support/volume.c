@@ -9,6 +9,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <sys/syscall.h>
+#include <sys/uio.h>
 #include <unistd.h>
 
 static pthread_mutex_t device = PTHREAD_MUTEX_INITIALIZER;
@@ -37,6 +38,17 @@ ssize_t pwrite64(int file, const void *bytes, size_t count, off64_t offset) {
         occupy_device(count);
     }
     return syscall(SYS_pwrite64, file, bytes, count, offset);
+}
+
+ssize_t writev(int file, const struct iovec *pieces, int count) {
+    if (fcntl(file, F_GETFL) & O_DSYNC) {
+        size_t bytes = 0;
+        for (int at = 0; at < count; at++) {
+            bytes += pieces[at].iov_len;
+        }
+        occupy_device(bytes);
+    }
+    return syscall(SYS_writev, file, pieces, count);
 }
 
 ssize_t pread64(int file, void *bytes, size_t count, off64_t offset) {

@@ -1,7 +1,7 @@
 //! One file of the value log.
 //!
 //! ```text
-//! file := head, padded to 4 KiB | append *      append := value *, padded to 4 KiB
+//! file := head, padded to 4 KiB | append *      append := (padding, value) *, padded to 4 KiB
 //! head := "levee values" | version u8 | number u64 | crc32c u32
 //! ```
 //!
@@ -16,7 +16,7 @@
 //! any unsynced part. Its header is durable from the start, and it is never appended to after a restart.
 
 use std::fs::{File, OpenOptions};
-use std::io::{self, IoSliceMut};
+use std::io::{self, IoSlice, IoSliceMut, Seek, SeekFrom, Write};
 use std::num::NonZero;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
@@ -30,7 +30,7 @@ use parking_lot::Mutex;
 use rustix::fs::{Advice, OFlags, fadvise};
 use rustix::io::{ReadWriteFlags, preadv2};
 
-use super::buffer::{ALIGNMENT, AlignedBuffer, read_aligned};
+use super::buffer::{ALIGNMENT, AlignedBuffer, Layout, read_aligned};
 use super::wipe::WindowGroups;
 use super::{GroupValue, ValuePointer};
 use crate::blocks::buffer_pool::BufferPool;
@@ -347,33 +347,44 @@ impl Appender {
 
     pub(crate) fn append(&mut self, values: &[GroupValue<'_>]) -> io::Result<Vec<ValuePointer>> {
         let start = self.segment.bytes();
-        let mut offset = start;
+        let layout = Layout::of(values.iter().map(|(_, value)| *value));
         let mut places = Vec::with_capacity(values.len());
         let mut groups = self.segment.groups.lock();
-        for (group, value) in values {
+        for ((group, value), offset) in values.iter().zip(&layout.offsets) {
             let len = u32::try_from(value.len()).map_err(|_| io::ErrorKind::FileTooLarge)?;
-            places.push(ValuePointer { segment: self.segment.number, offset, len });
-            groups.add(*group, offset..offset + u64::from(len));
-            offset += u64::from(len);
+            let place = ValuePointer { segment: self.segment.number, offset: start + *offset as u64, len };
+            groups.add(*group, place.offset..place.end());
+            places.push(place);
         }
         drop(groups);
-        let values: Vec<&[u8]> = values.iter().map(|(_, value)| *value).collect();
         let end = match self.segment.writes {
             WriteMode::Synced => {
-                let filled = self.buffer.fill(&values);
-                self.file.write_all_at(filled, start)?;
-                start + filled.len() as u64
+                write_pieces(&self.file, start, &mut layout.gather(&mut self.buffer))?;
+                start + layout.padded_bytes() as u64
             }
             WriteMode::Volatile => {
-                for (value, place) in values.iter().zip(&places) {
+                for ((_, value), place) in values.iter().zip(&places) {
                     self.file.write_all_at(value, place.offset)?;
                 }
-                offset
+                places.last().map_or(start, |last| last.end())
             }
         };
         self.segment.bytes.store(end, Ordering::Release);
         Ok(places)
     }
+}
+
+fn write_pieces(mut file: &File, offset: u64, mut pieces: &mut [IoSlice<'_>]) -> io::Result<()> {
+    file.seek(SeekFrom::Start(offset))?;
+    while !pieces.is_empty() {
+        match file.write_vectored(pieces) {
+            Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+            Ok(bytes) => IoSlice::advance_slices(&mut pieces, bytes),
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
 }
 
 pub(super) fn file_path(dir: &Path, number: u64, writes: WriteMode) -> PathBuf {
