@@ -23,6 +23,10 @@ pub(crate) fn sync_overlapped() {
     counter!("levee_storage_overlapped_syncs_total").increment(1);
 }
 
+pub(crate) fn stored_ahead(bytes: usize) {
+    counter!("levee_storage_bulk_bytes_total").increment(bytes as u64);
+}
+
 pub(crate) fn written_by_caller() {
     counter!("levee_storage_caller_writes_total").increment(1);
 }

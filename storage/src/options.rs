@@ -90,10 +90,10 @@ const TAIL_BYTES_MAX: usize = 128 << 20;
 
 /// One thread writes about a gigabyte of blocks a second, which is what this many cores can publish.
 const CORES_PER_BULK_THREAD: usize = 4;
-const BULK_THREADS_MAX: usize = 8;
+pub(crate) const BULK_THREADS_MAX: usize = 8;
 
 impl Options {
-    /// The number of concurrent appends to the value log.
+    /// The threads that append large blocks to the value log.
     pub(crate) fn bulk_threads(&self) -> usize {
         (self.cores / CORES_PER_BULK_THREAD).clamp(1, BULK_THREADS_MAX)
     }

@@ -126,7 +126,7 @@ impl Storage {
             Some(disk) => (WriterMode::Inline(InlineWriter::new(writer, disk)), None, None, None),
             None => {
                 let completions = Arc::clone(writer.completions());
-                let threads = WriterThreads::start(writer)?;
+                let threads = WriterThreads::start(writer, options.bulk_threads())?;
                 let reclaimer = Reclaimer::start(
                     Arc::clone(&engine),
                     Arc::clone(&queue),

@@ -14,8 +14,8 @@ use super::rows::{RowCodec, STATE_PREFIX_BYTES, is_encrypted};
 use crate::engine::keys::{KeyRange, Keyspace, Table};
 use crate::engine::rocks::{RocksEngine, block_error};
 use crate::engine::{
-    Cursor, DiskUsage, Durability, Engine, MoveProgress, Pause, Position, PreparedSync, Row, Scan, Value,
-    View, WriteSet,
+    Cursor, DiskUsage, Durability, Engine, MoveProgress, NewBlock, Pause, Position, PreparedSync, Row, Scan,
+    Value, View, WriteSet,
 };
 use crate::error::Error;
 use crate::gc::group_filter::GroupFilter;
@@ -106,6 +106,12 @@ impl Engine for Encrypted<Arc<dyn Engine>> {
         self.codec.encrypt_block(space, index, block)
     }
 
+    fn store_blocks(&self, mut blocks: Vec<NewBlock<'_>>) -> Result<(), Error> {
+        // The others are encrypted with their write.
+        blocks.retain(|block| block.is_encrypted);
+        self.inner.store_blocks(blocks)
+    }
+
     fn with_snapshot(&self, read: &mut dyn FnMut(&dyn View)) {
         self.inner.with_snapshot(&mut |inner| read(&Encrypted { inner, codec: Arc::clone(&self.codec) }));
     }
@@ -127,6 +133,10 @@ impl Engine for Encrypted<Arc<dyn Engine>> {
 
     fn rocks(&self) -> Option<&RocksEngine> {
         self.inner.rocks()
+    }
+
+    fn bulk_bytes_min(&self) -> usize {
+        self.inner.bulk_bytes_min()
     }
 
     fn position(&self) -> Position {

@@ -27,6 +27,9 @@ const SINGLE_DELETES_MAX: u64 = 32;
 /// syncs in 2 ms gets up to 1,500 of them a second, which is half of what a small cloud volume allows.
 pub(crate) const SYNCS_MAX: usize = 3;
 
+/// Smaller blocks never make a synced write use the value log.
+pub(crate) const LARGE_BLOCK_BYTES: usize = 4 << 10;
+
 /// Read access. The engine itself shows the newest state, a snapshot the state at its creation.
 pub(crate) trait View: Send + Sync {
     fn read(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Error>;
@@ -83,6 +86,16 @@ pub(crate) trait Engine: View + 'static {
     /// generation of the group.
     fn encrypt_block(&self, _space: Keyspace, _index: u64, _block: &[u8]) -> Option<Bytes> {
         None
+    }
+
+    /// The bytes of [large](LARGE_BLOCK_BYTES) blocks from which a write would now use the value log.
+    fn bulk_bytes_min(&self) -> usize {
+        usize::MAX
+    }
+
+    /// Appends to the value log those of the blocks that their write would. Any number of threads may call it, beside writes.
+    fn store_blocks(&self, _blocks: Vec<NewBlock<'_>>) -> Result<(), Error> {
+        Ok(())
     }
 
     /// The RocksDB engine behind this one, for what concerns its files.
@@ -351,11 +364,21 @@ pub(crate) enum Operation {
     },
 }
 
+/// The value of a log entry's block.
+pub(crate) struct BlockValue {
+    pub(crate) bytes: Bytes,
+    pub(crate) keep: ValueDurability,
+    pub(crate) is_encrypted: bool,
+    pub(crate) stored: Option<StoredValue>,
+}
+
 /// A block that may go to the value log before its row is written.
 pub(crate) struct NewBlock<'a> {
     pub(crate) group: GroupFilter,
     pub(crate) bytes: &'a [u8],
     pub(crate) keep: ValueDurability,
+    /// Whether it is from [`Engine::encrypt_block`].
+    pub(crate) is_encrypted: bool,
     /// Receives its place.
     pub(crate) stored: &'a mut Option<StoredValue>,
 }
@@ -378,25 +401,15 @@ impl WriteSet {
     }
 
     pub(crate) fn put(&mut self, table: Table, key: impl Into<Bytes>, value: Bytes) {
-        self.put_with_durability(table, key, value, ValueDurability::Durable);
-    }
-
-    pub(crate) fn put_with_durability(
-        &mut self,
-        table: Table,
-        key: impl Into<Bytes>,
-        value: Bytes,
-        keep: ValueDurability,
-    ) {
-        let key = key.into();
+        let (key, keep) = (key.into(), ValueDurability::Durable);
         self.bytes += key.len() + value.len() + 16;
         self.operations.push(Operation::Put { table, key, value, keep, is_encrypted: false, stored: None });
     }
 
-    pub(crate) fn put_encrypted_block(&mut self, key: Vec<u8>, value: Bytes, keep: ValueDurability) {
+    pub(crate) fn put_block(&mut self, key: Vec<u8>, block: BlockValue) {
+        let (table, BlockValue { bytes: value, keep, is_encrypted, stored }) = (Table::Blocks, block);
         self.bytes += key.len() + value.len() + 16;
-        let (table, key) = (Table::Blocks, key.into());
-        self.operations.push(Operation::Put { table, key, value, keep, is_encrypted: true, stored: None });
+        self.operations.push(Operation::Put { table, key: key.into(), value, keep, is_encrypted, stored });
     }
 
     pub(crate) fn link(&mut self, key: Vec<u8>, source: Vec<u8>, place: ValuePointer) {

@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 
 use crate::engine::keys::{self, HardItem, KeyRange, Table};
-use crate::engine::{Durability, Scan};
+use crate::engine::{Durability, Scan, ValueDurability};
 use crate::error::Error;
 use crate::log::early::AppendMode;
 use crate::log::encoded::EncodedEntry;
@@ -90,7 +90,13 @@ impl EntryLog {
         }
         // After the reservation, so that the queue's capacity also bounds the encrypted copies.
         let (engine, space) = (self.storage.engine(), self.group.space());
-        let encoded = entries.iter().map(|entry| EncodedEntry::new(engine, space, entry)).collect();
+        let keep = match self.group.sync() {
+            Sync::Always => ValueDurability::Durable,
+            Sync::Never => ValueDurability::Volatile,
+        };
+        let encoded =
+            Vec::from_iter(entries.iter().map(|entry| EncodedEntry::new(engine, space, entry, keep)));
+        let large_bytes = encoded.iter().map(EncodedEntry::large_bytes).sum();
         let mut log = self.group.log.write();
         if let Err(error) = check_contiguous(&self.group, log.last, log.next_index(), &entries) {
             drop(log);
@@ -102,7 +108,14 @@ impl EntryLog {
             log.push(entry);
         }
         let committed = log.take_committed().map(encode_log_id);
-        let work = Work::Append { entries: encoded, truncations: log.truncations, committed, mark, mode };
+        let work = Work::Append {
+            entries: encoded,
+            large_bytes,
+            truncations: log.truncations,
+            committed,
+            mark,
+            mode,
+        };
         // Still under the lock, so that a group's appends are queued in the order of its tail.
         self.storage.queue().push(self.job(work, bytes, Some(done)));
         let has_partial_import = log.partial_import.is_some();

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use levee_protocol::ids::GroupId;
 
 use crate::engine::keys::HardItem;
-use crate::engine::{Durability, Engine, WriteSet};
+use crate::engine::{Durability, Engine, NewBlock, WriteSet};
 use crate::error::Error;
 use crate::log::early::AppendMode;
 use crate::log::encoded::EncodedEntry;
@@ -29,11 +29,28 @@ impl Job {
     pub(crate) fn is_append(&self) -> bool {
         matches!(self.work, Work::Append { .. })
     }
+
+    /// The size of the large blocks that it appends.
+    pub(crate) fn large_bytes(&self) -> usize {
+        if let Work::Append { large_bytes, .. } = self.work { large_bytes } else { 0 }
+    }
+
+    /// The blocks that it appends.
+    pub(crate) fn new_blocks(&mut self) -> impl Iterator<Item = NewBlock<'_>> {
+        let append = match (&self.group, &mut self.work) {
+            (Some(group), Work::Append { entries, .. }) => Some((group.id, entries)),
+            _ => None,
+        };
+        append
+            .into_iter()
+            .flat_map(|(group, entries)| entries.iter_mut().filter_map(move |entry| entry.new_block(group)))
+    }
 }
 
 pub(crate) enum Work {
     Append {
         entries: Vec<EncodedEntry>,
+        large_bytes: usize,
         truncations: u64,
         /// The row of the commit position.
         committed: Option<Bytes>,

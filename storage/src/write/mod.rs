@@ -7,6 +7,7 @@ pub(crate) mod flusher;
 pub(crate) mod health;
 pub(crate) mod inline;
 pub(crate) mod job;
+mod lineup;
 mod overlap;
 pub(crate) mod progress;
 pub(crate) mod queue;

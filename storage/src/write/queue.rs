@@ -1,6 +1,6 @@
 //! The queue between producers and the writer. Its capacity is counted in bytes, and granted in FIFO order.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::mpsc::sync_channel;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -12,10 +12,12 @@ use crate::engine::{Durability, SYNCS_MAX};
 use crate::error::Error;
 use crate::log::early::SyncCounts;
 use crate::log::group::{Group, GroupEntry, LogId};
+use crate::options::BULK_THREADS_MAX;
 use crate::write::batch::Batch;
 use crate::write::caller::{self, StallHook, Turns};
 use crate::write::health::Health;
 use crate::write::job::{Done, Job, Work};
+use crate::write::lineup::{Lineup, Span};
 use crate::write::progress::WriteProgress;
 use crate::write::space::now;
 use crate::write::watchdog::Rounds;
@@ -24,6 +26,7 @@ use crate::write::watchdog::Rounds;
 pub(crate) struct Queue {
     state: Mutex<QueueState>,
     work: Condvar,
+    bulk_work: Condvar,
     capacity_freed: Condvar,
     bytes_max: usize,
     pub(crate) health: Health,
@@ -34,13 +37,15 @@ pub(crate) struct Queue {
     pub(crate) flushing: Rounds,
     /// Likewise, the detached syncs of each of the writer's threads.
     pub(crate) syncing: [Rounds; SYNCS_MAX],
+    /// And the spans of each bulk thread.
+    pub(crate) storing: [Rounds; BULK_THREADS_MAX],
     pub(crate) syncs: SyncCounts,
     pub(crate) groups: RwLock<BTreeMap<GroupId, GroupEntry>>,
 }
 
 #[derive(Default)]
 struct QueueState {
-    jobs: VecDeque<Job>,
+    jobs: Lineup,
     bytes: usize,
     /// Ticket counters for FIFO order: capacity requests made, and requests granted.
     next_ticket: u64,
@@ -63,6 +68,7 @@ impl Queue {
         Self {
             state: Mutex::new(QueueState { turns: Turns::new(quick_write), ..QueueState::default() }),
             work: Condvar::new(),
+            bulk_work: Condvar::new(),
             capacity_freed: Condvar::new(),
             bytes_max,
             health: Health::default(),
@@ -70,6 +76,7 @@ impl Queue {
             writing: Rounds::default(),
             flushing: Rounds::default(),
             syncing: Default::default(),
+            storing: Default::default(),
             syncs: SyncCounts::default(),
             groups: RwLock::default(),
         }
@@ -143,13 +150,38 @@ impl Queue {
             }
             return;
         }
-        state.jobs.push_back(job);
+        state.jobs.push(job);
         state.progress.queued += 1;
-        let is_claimed = state.turns.is_claimed();
+        self.wake(state);
+    }
+
+    /// Wakes the threads that have work.
+    fn wake(&self, state: MutexGuard<'_, QueueState>) {
+        let (has_span, has_round) =
+            (state.jobs.has_span(), state.jobs.has_round() && !state.turns.is_claimed());
         drop(state);
-        if !is_claimed {
+        if has_span {
+            self.bulk_work.notify_one();
+        }
+        if has_round {
             self.work.notify_one();
         }
+    }
+
+    /// Waits for a span of about `bytes_max`. Returns `None` once the queue is closed, after which the writer takes all jobs.
+    pub(crate) fn wait_for_span(&self, bytes_max: usize) -> Option<Span> {
+        let mut state = self.state.lock();
+        self.bulk_work.wait_while(&mut state, |state| !state.closed && !state.jobs.has_span());
+        let span = (!state.closed).then(|| state.jobs.take_span(bytes_max));
+        self.wake(state);
+        span
+    }
+
+    /// Passes on the jobs of a span whose blocks are stored.
+    pub(crate) fn return_span(&self, span: Span) {
+        let mut state = self.state.lock();
+        state.jobs.return_span(span);
+        self.wake(state);
     }
 
     /// Queues a job like [`push`](Self::push), and returns a closure that blocks until it is done.
@@ -183,7 +215,10 @@ impl Queue {
 
     /// Ends the writer once everything queued is written.
     pub(crate) fn close(&self) {
-        self.state.lock().closed = true;
+        let mut state = self.state.lock();
+        (state.closed, state.jobs.bulk_bytes_min) = (true, usize::MAX);
+        drop(state);
+        self.bulk_work.notify_all();
         self.work.notify_all();
         self.capacity_freed.notify_all();
     }
@@ -193,18 +228,24 @@ impl Queue {
     }
 
     pub(crate) fn has_append(&self) -> bool {
-        self.state.lock().jobs.iter().any(Job::is_append)
+        self.state.lock().jobs.has_append()
     }
 
     /// The next jobs, at most about `bytes_max` of them and at least one if there is any.
     pub(crate) fn take(&self, bytes_max: usize) -> Vec<Job> {
-        Self::take_from(&mut self.state.lock(), bytes_max)
+        self.state.lock().jobs.take_round(bytes_max)
     }
 
     /// Ends the writer thread's round if it has one, and waits for the jobs of its next. Returns `None` once
-    /// the queue is closed and empty.
-    pub(crate) fn wait(&self, bytes_max: usize, has_round: bool) -> Option<Vec<Job>> {
+    /// the queue is closed and empty. From now on, `bulk_bytes_min` of large blocks are left to the bulk threads.
+    pub(crate) fn wait(&self, bytes_max: usize, bulk_bytes_min: usize, has_round: bool) -> Option<Vec<Job>> {
         let mut state = self.state.lock();
+        if !state.closed {
+            state.jobs.bulk_bytes_min = bulk_bytes_min;
+        }
+        if state.jobs.has_span() {
+            self.bulk_work.notify_one();
+        }
         if has_round {
             state.turns.end_round(now());
         }
@@ -215,8 +256,8 @@ impl Queue {
                 if state.jobs.is_empty() && state.closed {
                     return None;
                 }
-                if !state.jobs.is_empty() && (has_polled || !state.turns.is_claimed()) {
-                    let jobs = Self::take_from(&mut state, bytes_max);
+                if state.jobs.has_round() && (has_polled || !state.turns.is_claimed()) {
+                    let jobs = state.jobs.take_round(bytes_max);
                     state.turns.begin_round(&jobs, now());
                     return Some(jobs);
                 }
@@ -262,10 +303,10 @@ impl Queue {
     /// Begins the claimant's round, if no other is in progress and all queued jobs are small appends of `group`.
     pub(crate) fn take_claimed(&self, group: GroupId) -> Option<Vec<Job>> {
         let mut state = self.state.lock();
-        if state.turns.is_writing() || caller::sole_appender(&state.jobs) != Some(group) {
+        if state.turns.is_writing() || caller::sole_appender(state.jobs.writable()) != Some(group) {
             return None;
         }
-        let jobs = Vec::from_iter(state.jobs.drain(..));
+        let jobs = state.jobs.take_round(usize::MAX);
         state.turns.begin_round(&jobs, now());
         Some(jobs)
     }
@@ -277,23 +318,11 @@ impl Queue {
             state.turns.end_round(now());
         }
         state.turns.end_claim();
-        let has_work = !state.jobs.is_empty() || state.closed;
+        let has_work = state.jobs.has_round() || state.closed;
         drop(state);
         if has_work {
             self.work.notify_one();
         }
-    }
-
-    fn take_from(state: &mut QueueState, bytes_max: usize) -> Vec<Job> {
-        let mut jobs = Vec::with_capacity(state.jobs.len().min(64));
-        let mut bytes = 0;
-        while state.jobs.front().is_some_and(|job| bytes == 0 || bytes + job.bytes <= bytes_max)
-            && let Some(job) = state.jobs.pop_front()
-        {
-            bytes += job.bytes.max(1);
-            jobs.push(job);
-        }
-        jobs
     }
 }
 

@@ -1,6 +1,6 @@
-//! The threads that run the writer.
+//! The threads that run the writer, and the bulk threads, which store the blocks of [spans](super::lineup) ahead of it.
 //!
-//! One of them at a time is the *writer thread*, which takes rounds from the queue. If a round's sync is
+//! One of the former at a time is the *writer thread*, which takes rounds from the queue. If a round's sync is
 //! [detached](DetachedSync), that thread gives up the role and runs the sync itself. So no write is handed to another thread, and
 //! on a fast disk the other threads never wake. While all of them sync, jobs collect in the queue for the next group commit.
 
@@ -10,10 +10,15 @@ use std::thread::{Builder, JoinHandle};
 
 use parking_lot::Mutex;
 
-use crate::engine::SYNCS_MAX;
+use crate::engine::{Engine, SYNCS_MAX};
 use crate::error::Error;
+use crate::metrics;
+use crate::write::job::Job;
 use crate::write::queue::Queue;
 use crate::write::writer::{DetachedSync, Writer};
+
+/// Several bulk threads share the size of a round, down to this fraction of it each.
+const SPANS_PER_ROUND_MAX: usize = 4;
 
 pub(crate) struct WriterThreads {
     shared: Arc<Shared>,
@@ -22,6 +27,7 @@ pub(crate) struct WriterThreads {
 
 struct Shared {
     writer: Mutex<Writer>,
+    engine: Arc<dyn Engine>,
     queue: Arc<Queue>,
     batch_bytes: usize,
     /// Held by the writer thread.
@@ -31,9 +37,10 @@ struct Shared {
 
 impl WriterThreads {
     /// Starts the threads, which end when the queue is closed and empty.
-    pub(crate) fn start(writer: Writer) -> Result<Self, Error> {
+    pub(crate) fn start(writer: Writer, bulk_threads: usize) -> Result<Self, Error> {
         let (queue, batch_bytes) = (Arc::clone(writer.queue()), writer.batch_bytes());
         let shared = Arc::new(Shared {
+            engine: Arc::clone(writer.engine()),
             writer: Mutex::new(writer),
             queue,
             batch_bytes,
@@ -44,7 +51,13 @@ impl WriterThreads {
             let shared = Arc::clone(&shared);
             Builder::new().name("storage-writer".into()).spawn(move || shared.run(number))
         };
-        let threads = (0..SYNCS_MAX).map(spawn).collect::<Result<_, _>>().map_err(|error| {
+        let span_bytes = batch_bytes / bulk_threads.min(SPANS_PER_ROUND_MAX);
+        let spawn_bulk = |number| {
+            let shared = Arc::clone(&shared);
+            Builder::new().name("storage-bulk".into()).spawn(move || shared.run_bulk(number, span_bytes))
+        };
+        let threads = (0..SYNCS_MAX).map(spawn).chain((0..bulk_threads).map(spawn_bulk));
+        let threads = threads.collect::<Result<_, _>>().map_err(|error| {
             shared.queue.close();
             Error::Engine(format!("writer thread: {error}"))
         })?;
@@ -79,6 +92,26 @@ impl Shared {
         }
     }
 
+    fn run_bulk(&self, number: usize, span_bytes: usize) {
+        let _failure = FailOnPanic(self);
+        while let Some(mut span) = self.queue.wait_for_span(span_bytes) {
+            // After a failure, the writer reports it to the jobs.
+            if self.queue.health.check().is_ok()
+                && let Err(error) = self.queue.storing[number].during(|| self.store_blocks(&mut span.jobs))
+            {
+                self.queue.health.fail(&error.to_string());
+            }
+            self.queue.return_span(span);
+        }
+    }
+
+    fn store_blocks(&self, jobs: &mut [Job]) -> Result<(), Error> {
+        self.engine.store_blocks(jobs.iter_mut().flat_map(Job::new_blocks).collect())?;
+        let stored = jobs.iter_mut().flat_map(Job::new_blocks).filter(|block| block.stored.is_some());
+        metrics::stored_ahead(stored.map(|block| block.bytes.len()).sum());
+        Ok(())
+    }
+
     /// Waits for the role, and keeps it until a sync is detached or the queue has ended.
     fn write_until_detached(&self) -> Option<DetachedSync> {
         let _role = self.role.lock();
@@ -86,7 +119,7 @@ impl Shared {
         let _failure = FailOnPanic(self);
         let mut has_round = false;
         loop {
-            let round = self.queue.wait(self.batch_bytes, has_round)?;
+            let round = self.queue.wait(self.batch_bytes, self.engine.bulk_bytes_min(), has_round)?;
             if let Some(sync) = self.queue.writing.during(|| self.writer.lock().write_for_disk(round)) {
                 self.queue.end_detached_round();
                 return Some(sync);

@@ -61,7 +61,8 @@ impl Watchdog {
         let mut watch = HangDetector::new(Arc::clone(&probe));
         let thread = Background::start("storage-watch", 1, move |ends: Receiver<()>| {
             while ends.recv_timeout(POLL_INTERVAL) != Err(RecvTimeoutError::Disconnected) {
-                let rounds = [&queue.writing, &queue.flushing].into_iter().chain(&queue.syncing);
+                let rounds =
+                    [&queue.writing, &queue.flushing].into_iter().chain(&queue.syncing).chain(&queue.storing);
                 if watch.poll(rounds.map(Rounds::count).collect()) {
                     found.store(true, Ordering::Release);
                     queue.health.fail(HUNG_MESSAGE);

@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 use crate::boot::Boot;
 use crate::checksummed::append_checksum;
 use crate::engine::keys::{self, HardItem, Scope, Table};
-use crate::engine::{Durability, Engine, Position, PreparedSync, ValueDurability, WriteSet};
+use crate::engine::{Durability, Engine, Position, PreparedSync, WriteSet};
 use crate::error::Error;
 use crate::failpoints::{Failpoint, FailpointSet};
 use crate::gc::erasure;
@@ -127,6 +127,10 @@ impl Writer {
         &self.completions
     }
 
+    pub(crate) fn engine(&self) -> &Arc<dyn Engine> {
+        &self.engine
+    }
+
     /// The size of a round.
     pub(crate) fn batch_bytes(&self) -> usize {
         self.batch_bytes
@@ -193,26 +197,26 @@ impl Writer {
         let set = &mut batch.set;
         let group = outcome.group.as_deref();
         match (work, group) {
-            (Work::Append { entries, truncations, committed, mark, mode }, Some(group)) => {
+            (Work::Append { entries, truncations, committed, mark, mode, .. }, Some(group)) => {
                 let space = group.space();
-                let (keep, needs_sync) = match (group.sync(), mode, entries.first()) {
+                let needs_sync = match (group.sync(), mode, entries.first()) {
                     (Sync::Always, AppendMode::Early(messages), Some(first)) => {
                         batch.has_early = true;
-                        (ValueDurability::Durable, !self.admit_early(set, group, (first.index, messages)))
+                        !self.admit_early(set, group, (first.index, messages))
                     }
                     (Sync::Always, AppendMode::Disposable, _) => {
                         group.early.admit_disposable(&self.queue.syncs);
-                        (ValueDurability::Durable, false)
+                        false
                     }
-                    (Sync::Always, ..) => (ValueDurability::Durable, true),
-                    (Sync::Never, ..) => (ValueDurability::Volatile, false),
+                    (Sync::Always, ..) => true,
+                    (Sync::Never, ..) => false,
                 };
                 if let Some(last) = entries.last() {
                     let bytes = outcome.bytes;
                     outcome.effect = Effect::Appended { last: last.index, truncations, bytes, needs_sync };
                 }
                 for entry in entries {
-                    entry.add_to(set, space, keep);
+                    entry.add_to(set, space);
                 }
                 put_committed(set, group.id, committed);
                 put_mark(set, mark);

@@ -30,7 +30,8 @@ pub(super) async fn verify(config: &Arc<Config>) -> Result<Option<VerifiedStore>
     let sizes = Options::default().with_cache_bytes(config.levee.cache_bytes);
     // The queue takes the proposals of this server's leaders, and as much from those of its peers.
     let queue_bytes = sizes.queue_bytes.max(2 * Memory::of_process().proposals());
-    let options = Options { has_peers: config.cluster.is_some(), encryption, queue_bytes, ..sizes };
+    let cores = tokio::runtime::Handle::current().metrics().num_workers();
+    let options = Options { has_peers: config.cluster.is_some(), encryption, queue_bytes, cores, ..sizes };
     let verify = move || VerifiedStore::verify(&dir, options, |storage| dry_run(storage, &config));
     blocking(verify).await.map(Some)
 }

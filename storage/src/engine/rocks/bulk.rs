@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use super::{RocksEngine, value_log};
 use crate::engine::keys::Table;
-use crate::engine::{Durability, NewBlock, Operation, ValueDurability, WriteSet};
+use crate::engine::{Durability, LARGE_BLOCK_BYTES, NewBlock, Operation, ValueDurability, WriteSet};
 use crate::error::Error;
 use crate::failpoints::{self, Failpoint};
 use crate::gc::group_filter::GroupFilter;
@@ -28,8 +28,16 @@ impl RocksEngine {
             Durability::Synced => self.next_threshold(set),
         };
         let blocks = set.operations.iter_mut().filter_map(|operation| match operation {
-            Operation::Put { table: Table::Blocks, key, value, keep, stored: stored @ None, .. } => {
-                Some(NewBlock { group: GroupFilter::of_key(key), bytes: value, keep: *keep, stored })
+            Operation::Put {
+                table: Table::Blocks,
+                key,
+                value,
+                keep,
+                is_encrypted,
+                stored: stored @ None,
+            } => {
+                let (group, keep, is_encrypted) = (GroupFilter::of_key(key), *keep, *is_encrypted);
+                Some(NewBlock { group, bytes: value, keep, is_encrypted, stored })
             }
             _ => None,
         });
@@ -38,7 +46,7 @@ impl RocksEngine {
 
     /// Appends the large blocks, the durable ones only if they have `bytes_min` together. Small ones join those, because that
     /// costs no extra fsync. They count only if no publisher waits for the write, as in a snapshot import.
-    fn append_blocks(
+    pub(super) fn append_blocks(
         &self,
         mut blocks: Vec<NewBlock<'_>>,
         bytes_min: usize,
@@ -97,6 +105,11 @@ impl RocksEngine {
         threshold
     }
 
+    /// The threshold for blocks that are appended ahead of their write, however their sizes are distributed.
+    pub(super) fn threshold_ahead(&self) -> usize {
+        self.threshold(self.lone_block_bytes_max())
+    }
+
     fn threshold(&self, uncounted: usize) -> usize {
         let is_pipelined = self.pipelining_score.load(Ordering::Relaxed) > LARGE_WRITE_SCORE;
         // If the move falls behind, a flush writes the blocks a third time.
@@ -112,7 +125,7 @@ impl RocksEngine {
 /// Smaller values are committed in RocksDB.
 const fn value_bytes_min(keep: ValueDurability) -> usize {
     match keep {
-        ValueDurability::Durable => 4 << 10,
+        ValueDurability::Durable => LARGE_BLOCK_BYTES,
         // These need no fsync, so anything larger than a few pointers is cheaper in the value log.
         ValueDurability::Volatile => 512,
     }

@@ -56,8 +56,8 @@ use crate::disk_waits;
 use crate::engine::keys::{self, KeyRange, Keyspace, Table};
 use crate::engine::sync_mark::SyncMark;
 use crate::engine::{
-    Cursor, DiskUsage, Durability, Engine, MoveProgress, Pause, Position, PreparedSync, Scan, Value, View,
-    WriteSet,
+    Cursor, DiskUsage, Durability, Engine, MoveProgress, NewBlock, Pause, Position, PreparedSync, Scan,
+    Value, View, WriteSet,
 };
 use crate::error::Error;
 use crate::failpoints::{self, Failpoint};
@@ -306,6 +306,14 @@ impl Engine for RocksEngine {
 
     fn prepare_sync(&self) -> Result<PreparedSync, Error> {
         self.prepare_wal_sync()
+    }
+
+    fn bulk_bytes_min(&self) -> usize {
+        self.threshold_ahead()
+    }
+
+    fn store_blocks(&self, blocks: Vec<NewBlock<'_>>) -> Result<(), Error> {
+        self.append_blocks(blocks, self.threshold_ahead(), Durability::Synced)
     }
 
     fn rocks(&self) -> Option<&Self> {

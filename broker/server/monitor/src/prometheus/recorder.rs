@@ -101,6 +101,7 @@ const FAMILIES: &[(&str, Kind, &str)] = &[
     ("levee_storage_fsync_seconds", Kind::Histogram, "Duration of the store's synced writes, including the fsync"),
     ("levee_storage_write_seconds", Kind::Summary, "Duration of the store's writes, synced or not"),
     ("levee_storage_written_bytes_total", Kind::Counter, "Bytes of the store's writes"),
+    ("levee_storage_bulk_bytes_total", Kind::Counter, "Bytes of blocks that were stored ahead of their writes"),
     ("levee_storage_syncs_total", Kind::Counter, "Writes that waited for an fsync"),
     ("levee_storage_overlapped_syncs_total", Kind::Counter, "Fsyncs that began while an earlier one was running"),
     ("levee_storage_caller_writes_total", Kind::Counter, "Writes that bypassed the writer thread"),
