@@ -186,6 +186,10 @@ impl FailpointSet {
         self.0 |= 1 << moment as u32;
     }
 
+    pub(crate) const fn extend(&mut self, other: Self) {
+        self.0 |= other.0;
+    }
+
     const fn has(self, moment: Failpoint) -> bool {
         self.0 & (1 << moment as u32) != 0
     }

@@ -27,6 +27,13 @@ pub(crate) fn stored_ahead(bytes: usize) {
     counter!("levee_storage_bulk_bytes_total").increment(bytes as u64);
 }
 
+pub(crate) fn divided(parts: usize) {
+    if parts > 0 {
+        counter!("levee_storage_divided_writes_total").increment(1);
+        counter!("levee_storage_write_parts_total").increment(parts as u64);
+    }
+}
+
 pub(crate) fn written_by_caller() {
     counter!("levee_storage_caller_writes_total").increment(1);
 }

@@ -91,8 +91,16 @@ const TAIL_BYTES_MAX: usize = 128 << 20;
 /// One thread writes about a gigabyte of blocks a second, which is what this many cores can publish.
 const CORES_PER_BULK_THREAD: usize = 4;
 pub(crate) const BULK_THREADS_MAX: usize = 8;
+/// With fewer cores, one thread writes all that they can publish.
+const DIVIDING_CORES_MIN: usize = 8;
+const PARTS_MAX: usize = 16;
 
 impl Options {
+    /// The most parts of a round, and the threads that write them.
+    pub(crate) fn parts_max(&self) -> usize {
+        if self.cores < DIVIDING_CORES_MIN { 1 } else { (self.cores / 2).min(PARTS_MAX) }
+    }
+
     /// The threads that append large blocks to the value log.
     pub(crate) fn bulk_threads(&self) -> usize {
         (self.cores / CORES_PER_BULK_THREAD).clamp(1, BULK_THREADS_MAX)

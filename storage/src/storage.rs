@@ -39,6 +39,7 @@ use crate::write::batch::Batch;
 use crate::write::flusher::{Checkpoint, Flusher};
 use crate::write::inline::InlineWriter;
 use crate::write::job::{Done, Job, Work};
+use crate::write::parts::Parts;
 use crate::write::queue::{Queue, closed};
 use crate::write::space::{SpaceClass, SpaceGate};
 use crate::write::threads::WriterThreads;
@@ -120,7 +121,11 @@ impl Storage {
         let failing = Arc::clone(&boot);
         queue.health.watch(Box::new(move |_| failing.end()));
         let (writing, counted) = (Arc::clone(&engine), Arc::clone(&written_bytes));
-        let writer = Writer::new(writing, Arc::clone(&queue), Arc::clone(&boot), options, counted);
+        let parts = match inline {
+            Some(_) => Parts::without_threads(options.parts_max()),
+            None => Parts::with_threads(options.parts_max())?,
+        };
+        let writer = Writer::new(writing, Arc::clone(&queue), Arc::clone(&boot), parts, options, counted);
         let exports = Arc::new(AtomicUsize::new(0));
         let (pump, reclaimer, flusher, read_ahead) = match inline {
             Some(disk) => (WriterMode::Inline(InlineWriter::new(writer, disk)), None, None, None),

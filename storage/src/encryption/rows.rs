@@ -92,8 +92,9 @@ impl RowCodec {
         } else {
             Encryptor::new(&self.data_key, self.cipher)?
         };
-        let (mut retained, mut own) = (self.buffer.lock(), BytesMut::new());
-        let out = if bytes > RETAINED_BYTES_MAX { &mut own } else { &mut *retained };
+        // The parts of a round must not wait for each other.
+        let (mut retained, mut own) = (self.buffer.try_lock(), BytesMut::new());
+        let out = retained.as_deref_mut().filter(|_| bytes <= RETAINED_BYTES_MAX).unwrap_or(&mut own);
         out.reserve(bytes);
         let mut named = Vec::new();
         for operation in &mut set.operations {

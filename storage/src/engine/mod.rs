@@ -62,7 +62,7 @@ pub(crate) trait Engine: View + 'static {
     /// Writes atomically, after all earlier writes. With `Synced`, returns once this and all earlier writes
     /// are on stable storage. After an error, the state of the disk is unknown.
     ///
-    /// Several threads may write at once, if their sets have no key in common.
+    /// Several threads may write at once, if no set changes a row that another one reads or changes.
     fn write(&self, set: WriteSet, durability: Durability) -> Result<(), Error>;
 
     /// Like an ordered `write`, for a set that a client waits for. A later [`prepare_sync`](Self::prepare_sync) covers it.
@@ -437,6 +437,12 @@ impl WriteSet {
         } else {
             self.delete_range(table, KeyRange { from: key(from), to: key(to) });
         }
+    }
+
+    pub(crate) fn has_only_moves(&self) -> bool {
+        self.operations
+            .iter()
+            .all(|operation| matches!(operation, Operation::Move { .. } | Operation::MoveInline { .. }))
     }
 
     pub(crate) fn is_empty(&self) -> bool {

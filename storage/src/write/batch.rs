@@ -8,6 +8,7 @@ use levee_protocol::ids::GroupId;
 use crate::checksummed::checksum;
 use crate::engine::WriteSet;
 use crate::engine::keys::{KeyRange, Keyspace, Table};
+use crate::write::job::Reach;
 
 /// Rows to be written together. Order within the batch is kept.
 #[derive(Default)]
@@ -84,8 +85,8 @@ impl Batch {
         self.push(group, table, ChangeKind::DeleteRange, &[from], &[to]);
     }
 
-    /// Registers a callback that runs on the writer thread after the batch is written, before the callbacks
-    /// of later jobs. It does not run if the write fails.
+    /// Registers a callback that runs after the batch is written, before the callbacks of its groups'
+    /// later jobs. It does not run if the write fails.
     pub(crate) fn on_written(&mut self, call: impl FnOnce() + Send + 'static) {
         self.callbacks.push(Box::new(call));
     }
@@ -102,6 +103,20 @@ impl Batch {
     pub(crate) fn stale_group(&self, now: impl Fn(GroupId) -> Option<Keyspace>) -> Option<GroupId> {
         let replaced = |space: &&Keyspace| now(space.group).is_some_and(|now| now != **space);
         self.source_spaces.iter().find(replaced).map(|space| space.group)
+    }
+
+    pub(crate) fn rows(&self) -> usize {
+        self.changes.len()
+    }
+
+    pub(crate) fn reach(&self) -> Reach {
+        match self.changes.split_first() {
+            None if self.callbacks.is_empty() => Reach::Nothing,
+            Some((first, others)) if others.iter().all(|change| change.group == first.group) => {
+                Reach::Group(first.group)
+            }
+            None | Some(_) => Reach::Store,
+        }
     }
 
     /// The groups this touches, each once.

@@ -4,7 +4,9 @@
 //! batch is reported only when its own sync and every earlier one have succeeded, whichever of them sees an error.
 //! The exception is an append that needs no sync, which waits only for the earlier jobs of its own group.
 //!
-//! Hot path: one lock per batch.
+//! The [parts](super::parts) of a batch complete beside each other.
+//!
+//! Hot path: one lock per batch, and one per part.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -18,14 +20,17 @@ use crate::failpoints::{self, Failpoint, FailpointSet};
 use crate::log::group::{Group, LogId};
 use crate::snapshot::install::{self, LogTrim};
 use crate::write::job::Done;
+use crate::write::parts::Parts;
 use crate::write::queue::Queue;
-use crate::write::tails::Tails;
+use crate::write::tails::{TailAppend, Tails};
 
 pub(crate) struct Completions {
     engine: Arc<dyn Engine>,
     queue: Arc<Queue>,
-    /// Held while callbacks run, so that they run one at a time.
+    parts: Arc<Parts>,
+    /// Held while callbacks run, so that batches complete one at a time.
     state: Mutex<State>,
+    tails: Tails,
     all_completed: Condvar,
     /// The position of the last completed batch that was synced.
     synced: AtomicU64,
@@ -36,12 +41,15 @@ struct State {
     waiting: VecDeque<Written>,
     /// The number of batches before those.
     completed: u64,
-    tails: Tails,
 }
 
 /// A batch whose write has returned.
 pub(super) struct Written {
     pub(super) sync: BatchSync,
+    /// The number of jobs that it has taken from the queue.
+    pub(super) jobs: usize,
+    pub(super) parts: Vec<Vec<Outcome>>,
+    /// The jobs that follow all parts.
     pub(super) outcomes: Vec<Outcome>,
     /// Whether log entries are in it.
     pub(super) appends: bool,
@@ -78,12 +86,19 @@ pub(super) enum Effect {
 }
 
 impl Completions {
-    pub(crate) fn new(engine: Arc<dyn Engine>, queue: Arc<Queue>, tail_bytes_max: usize) -> Self {
-        let state = State { waiting: VecDeque::new(), completed: 0, tails: Tails::new(tail_bytes_max) };
+    pub(crate) fn new(
+        engine: Arc<dyn Engine>,
+        queue: Arc<Queue>,
+        parts: Arc<Parts>,
+        tail_bytes_max: usize,
+    ) -> Self {
+        let state = State { waiting: VecDeque::new(), completed: 0 };
         Self {
             engine,
             queue,
+            parts,
             state: Mutex::new(state),
+            tails: Tails::new(tail_bytes_max),
             all_completed: Condvar::new(),
             synced: AtomicU64::new(0),
         }
@@ -96,15 +111,17 @@ impl Completions {
             return self.complete(&mut state, batch);
         }
         let through = state.completed + state.waiting.len() as u64 + 1;
-        for outcome in &mut batch.outcomes {
+        let mut appends = Vec::new();
+        for outcome in batch.parts.iter_mut().flatten().chain(&mut batch.outcomes) {
             let Some(group) = outcome.group.as_ref().filter(|_| outcome.done.is_some()) else { continue };
             let needs_no_sync = matches!(outcome.effect, Effect::Appended { needs_sync: false, .. });
             if needs_no_sync && group.waits_for_batches.load(Ordering::Relaxed) <= state.completed {
-                report(&mut state.tails, outcome, &self.queue.health.check());
+                appends.extend(report(outcome, &self.queue.health.check()));
             } else {
                 group.waits_for_batches.store(through, Ordering::Relaxed);
             }
         }
+        self.tails.add(appends);
         state.waiting.push_back(batch);
     }
 
@@ -146,7 +163,7 @@ impl Completions {
         }
     }
 
-    fn complete(&self, state: &mut State, mut batch: Written) {
+    fn complete(&self, state: &mut State, batch: Written) {
         debug_assert!(!matches!(batch.sync, BatchSync::Awaited { .. }), "no callback precedes its sync");
         state.completed += 1;
         let result = self.queue.health.check();
@@ -154,14 +171,12 @@ impl Completions {
             self.queue.syncs.completed.fetch_add(1, Ordering::Release);
         }
         batch.failpoints.reached();
-        let (jobs, room) = (batch.outcomes.len(), batch.outcomes.iter().map(|outcome| outcome.bytes).sum());
-        for mut outcome in batch.outcomes.drain(..) {
-            report(&mut state.tails, &mut outcome, &result);
-        }
+        let rooms = self.parts.map(batch.parts, |outcomes| self.report_all(outcomes, &result));
+        let room = rooms.iter().sum::<usize>() + self.report_all(batch.outcomes, &result);
         if batch.appends {
             failpoints::reached(Failpoint::AppendAcknowledged);
         }
-        self.queue.finish(jobs, room);
+        self.queue.finish(batch.jobs, room);
         if let (Ok(()), BatchSync::Returned(position)) = (result, batch.sync) {
             let before = self.synced.swap(position.0, Ordering::Relaxed);
             debug_assert!(before <= position.0, "batches complete in the order of their writes");
@@ -170,21 +185,28 @@ impl Completions {
             }
         }
     }
+
+    /// Returns the queue's capacity that the jobs have taken.
+    fn report_all(&self, outcomes: Vec<Outcome>, written: &Result<(), Error>) -> usize {
+        let room = outcomes.iter().map(|outcome| outcome.bytes).sum();
+        self.tails
+            .add(outcomes.into_iter().filter_map(|mut outcome| report(&mut outcome, written)).collect());
+        room
+    }
 }
 
 /// Applies a job's effect and runs its callback. A second call does nothing.
-fn report(tails: &mut Tails, outcome: &mut Outcome, written: &Result<(), Error>) {
+fn report(outcome: &mut Outcome, written: &Result<(), Error>) -> Option<TailAppend> {
     let result = written.clone().and_then(|()| outcome.refused.take().map_or(Ok(()), Err));
     let effect = std::mem::replace(&mut outcome.effect, Effect::None);
-    if result.is_ok() {
-        take_effect(tails, effect, outcome.group.as_ref());
-    }
+    let append = result.is_ok().then(|| take_effect(effect, outcome.group.take())).flatten();
     if let Some(done) = outcome.done.take() {
         done(result);
     }
+    append
 }
 
-fn take_effect(tails: &mut Tails, effect: Effect, group: Option<&Arc<Group>>) {
+fn take_effect(effect: Effect, group: Option<Arc<Group>>) -> Option<TailAppend> {
     match (effect, group) {
         (Effect::Appended { last, truncations, bytes, .. }, Some(group)) => {
             let mut log = group.log.write();
@@ -195,12 +217,13 @@ fn take_effect(tails: &mut Tails, effect: Effect, group: Option<&Arc<Group>>) {
                 log.written = log.written.max(Some(last));
             }
             drop(log);
-            tails.push(group, last, bytes);
+            return Some(TailAppend { group, last, bytes });
         }
         (Effect::Installed { generation, applied, cut }, Some(group)) => {
-            install::installed(group, generation, applied, cut);
+            install::installed(&group, generation, applied, cut);
         }
         (Effect::Written(hooks), _) => hooks.into_iter().for_each(|hook| hook()),
         (Effect::None | Effect::Appended { .. } | Effect::Installed { .. }, _) => {}
     }
+    None
 }

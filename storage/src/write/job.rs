@@ -13,8 +13,8 @@ use crate::log::encoded::EncodedEntry;
 use crate::log::group::{Group, LogId, LostSuffix};
 use crate::write::batch::Batch;
 
-/// Called once with the outcome. Runs on a thread that wrote or synced: it must not block and must not write to the
-/// storage synchronously.
+/// Called once with the outcome. Runs on a thread of the storage, in order with the other callbacks of its group. It must not
+/// block and must not write to the storage synchronously.
 pub type Done = Box<dyn FnOnce(Result<(), Error>) + Send>;
 
 /// One queued write.
@@ -25,7 +25,27 @@ pub(crate) struct Job {
     pub(crate) done: Option<Done>,
 }
 
+/// The rows that a job changes, which decides what it may run beside.
+#[derive(Clone, Copy)]
+pub(crate) enum Reach {
+    /// None. It waits for the earlier jobs, or for their sync.
+    Nothing,
+    /// Those of a group, and perhaps the node row that marks it.
+    Group(GroupId),
+    Store,
+}
+
 impl Job {
+    pub(crate) fn reach(&self) -> Reach {
+        match (&self.work, &self.group) {
+            (work, _) if work.is_exclusive() || work.needs_own_write() => Reach::Store,
+            (Work::Barrier, _) => Reach::Nothing,
+            (Work::Rows { batch, .. }, _) => batch.reach(),
+            (Work::SyncEarly(group), _) | (_, Some(group)) => Reach::Group(group.id),
+            (_, None) => Reach::Store,
+        }
+    }
+
     pub(crate) fn is_append(&self) -> bool {
         matches!(self.work, Work::Append { .. })
     }
@@ -148,6 +168,22 @@ impl Work {
             | Self::Moves(_)
             | Self::Barrier
             | Self::SyncValues => false,
+        }
+    }
+
+    /// Whether it depends on the effects of earlier jobs, which must be written first.
+    pub(crate) fn needs_own_write(&self) -> bool {
+        matches!(self, Self::Install { .. } | Self::Moves(_) | Self::Rewrite(_) | Self::SyncValues)
+    }
+
+    /// About how many rows it writes, and at least one.
+    pub(crate) fn rows(&self) -> usize {
+        match self {
+            // The commit position and the log's end come on top of each entry and its block.
+            Self::Append { entries, .. } => 2 + 2 * entries.len(),
+            Self::Rows { batch, .. } => 1 + batch.rows(),
+            Self::Raw(set) => 1 + set.operations.len(),
+            _ => 1,
         }
     }
 

@@ -14,6 +14,7 @@ use crate::engine::{Engine, SYNCS_MAX};
 use crate::error::Error;
 use crate::metrics;
 use crate::write::job::Job;
+use crate::write::parts::Parts;
 use crate::write::queue::Queue;
 use crate::write::writer::{DetachedSync, Writer};
 
@@ -23,6 +24,7 @@ const SPANS_PER_ROUND_MAX: usize = 4;
 pub(crate) struct WriterThreads {
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
+    parts: Arc<Parts>,
 }
 
 struct Shared {
@@ -39,6 +41,7 @@ impl WriterThreads {
     /// Starts the threads, which end when the queue is closed and empty.
     pub(crate) fn start(writer: Writer, bulk_threads: usize) -> Result<Self, Error> {
         let (queue, batch_bytes) = (Arc::clone(writer.queue()), writer.batch_bytes());
+        let parts = Arc::clone(writer.parts());
         let shared = Arc::new(Shared {
             engine: Arc::clone(writer.engine()),
             writer: Mutex::new(writer),
@@ -61,16 +64,17 @@ impl WriterThreads {
             shared.queue.close();
             Error::Engine(format!("writer thread: {error}"))
         })?;
-        Ok(Self { shared, threads })
+        Ok(Self { shared, threads, parts })
     }
 
     pub(crate) fn writer(&self) -> &Mutex<Writer> {
         &self.shared.writer
     }
 
-    /// Whether the calling thread is one of these.
+    /// Whether the calling thread is one of these, or one that they wait for.
     pub(crate) fn is_current(&self) -> bool {
-        self.threads.iter().any(|thread| thread.thread().id() == std::thread::current().id())
+        self.parts.is_current()
+            || self.threads.iter().any(|thread| thread.thread().id() == std::thread::current().id())
     }
 
     /// Waits until everything is written and synced. The queue must be closed.

@@ -104,6 +104,8 @@ const FAMILIES: &[(&str, Kind, &str)] = &[
     ("levee_storage_bulk_bytes_total", Kind::Counter, "Bytes of blocks that were stored ahead of their writes"),
     ("levee_storage_syncs_total", Kind::Counter, "Writes that waited for an fsync"),
     ("levee_storage_overlapped_syncs_total", Kind::Counter, "Fsyncs that began while an earlier one was running"),
+    ("levee_storage_divided_writes_total", Kind::Counter, "Writes that several threads shared"),
+    ("levee_storage_write_parts_total", Kind::Counter, "Parts of the writes that several threads shared"),
     ("levee_storage_caller_writes_total", Kind::Counter, "Writes that bypassed the writer thread"),
     ("levee_storage_unsynced_writes_total", Kind::Counter, "Writes that did not wait for an fsync"),
     ("levee_storage_cleaned_blocks_total", Kind::Counter, "Blocks whose removed messages were reclaimed"),
