@@ -186,7 +186,7 @@ mod tests {
             steps in prop::collection::vec((0..5, 0..2_usize << 20), 0..80),
         ) {
             let (mut lineup, mut spans, mut written, mut queued) = (lineup(), Vec::new(), Vec::new(), 0);
-            let draining = [(2, 0), (3, 0), (4, 0)].into_iter().cycle().take(3 * steps.len());
+            let draining = [(2, 0), (3, 0), (4, 0)].into_iter().cycle().take(6 * steps.len());
 
             for (step, size) in steps.into_iter().chain(draining) {
                 match step {
