@@ -183,6 +183,12 @@ pub(crate) fn group_range(group: GroupId) -> KeyRange {
     KeyRange { to: after_prefix(&from), from }
 }
 
+/// The group of a range that has the keys of no other.
+pub(crate) fn group_of(range: &KeyRange) -> Option<GroupId> {
+    let group = leading_number(&range.from)?;
+    (range.to[..] <= group.checked_add(1)?.to_be_bytes()[..]).then_some(GroupId(group))
+}
+
 /// The number at the end of a key.
 pub(crate) fn trailing_number(key: &[u8]) -> Option<u64> {
     key.last_chunk::<8>().map(|bytes| u64::from_be_bytes(*bytes))

@@ -244,9 +244,7 @@ pub(super) fn disable_perf_counters() {
 
 /// The group whose loss forbids a scan. Scans across groups are maintenance, and have none.
 pub(super) fn group_of(table: Table, range: &KeyRange) -> Option<GroupId> {
-    let group = keys::leading_number(&range.from)?;
-    let is_within = range.to[..] <= group.checked_add(1)?.to_be_bytes()[..];
-    (is_within && !matches!(table, Table::HardState | Table::Node)).then_some(GroupId(group))
+    keys::group_of(range).filter(|_| !matches!(table, Table::HardState | Table::Node))
 }
 
 pub(super) fn family_names() -> impl Iterator<Item = &'static str> {

@@ -4,19 +4,13 @@
 //! log together, and one atomic write replaces each row by a pointer. A crash before that write leaves the
 //! rows, and unreferenced bytes in the value log. Most blocks are moved or deleted while they are in the
 //! memtable, so only their tombstones reach a table file.
-//!
-//! Inline blocks are tracked in memory, most with a copy, so that a move reads nothing back. Rows from before the tracking
-//! began are the *backlog*, which is found by scanning the table. Cursors use both to start past the tombstones.
 
-use std::collections::BTreeMap;
-use std::ops::Bound;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 use rocksdb::{ColumnFamily, WriteBatch, properties};
 
+use super::inline_blocks::{BATCH_BLOCKS, BATCH_BYTES};
 use super::{RocksEngine, value_log};
 use crate::engine::keys::{KeyRange, Table};
 use crate::engine::{Engine, MoveProgress, Operation, SINGLE_DELETES_MAX, WriteSet};
@@ -25,187 +19,17 @@ use crate::failpoints::{self, Failpoint};
 use crate::gc::group_filter::GroupFilter;
 use crate::write::space::now;
 
-/// Blocks are moved once the oldest has this age.
-const AGE_MAX: Duration = Duration::from_secs(5);
-/// Younger blocks stay, because those of a work queue are usually deleted by then.
-const AGE_MIN: Duration = Duration::from_secs(3);
-/// Fewer bytes stay inline at any age, because an append to the value log is padded to 4 KiB.
-const BATCH_BYTES_MIN: usize = 32 << 10;
-/// The size at which blocks are moved at any age. The smallest memtables hold only a few batches.
-const BATCH_BYTES_MAX: usize = 1 << 20;
-const BATCH_BLOCKS_MAX: usize = 16 << 10;
-/// The size of one synced write of a batch. A concurrent fsync waits for all of it.
+/// The size of one synced write of a small server's batch. A concurrent fsync waits for all of it.
 const STEP_BYTES: usize = 256 << 10;
 /// On a slow disk, batches and their steps may be this many times larger, or the number of syncs would bound the rate.
 const SLOW_DISK_FACTOR: usize = 4;
-/// Beyond this many tracked blocks, all become backlog. That bounds memory while nothing can be moved.
-const TRACKED_BLOCKS_MAX: usize = 16 * BATCH_BLOCKS_MAX;
-/// A block gets no copy if more bytes than this wait with it.
-const COPIED_BYTES_MAX: usize = SLOW_DISK_FACTOR * BATCH_BYTES_MAX;
 /// Appends wait while rows are replaced, so a batch takes several writes. It takes no more than this many,
 /// because each also waits for a group commit.
 const WRITES_PER_BATCH_MAX: usize = 8;
-const BLOCKS_PER_WRITE_MIN: usize = 256;
+/// For each thread that shares the write.
+const BLOCKS_PER_PART_MIN: usize = 256;
 /// The size from which the table is compacted after its backlog was moved.
 const COMPACTED_BYTES_MIN: u64 = 1 << 20;
-
-/// The effect of one operation on the set of inline blocks.
-pub(super) enum InlineChange<'a> {
-    Added { key: Bytes, value: &'a [u8] },
-    Removed(&'a [u8]),
-    RemovedRange(KeyRange),
-}
-
-/// The blocks that are in the `blocks` table.
-#[derive(Default)]
-pub(super) struct InlineBlocks {
-    /// Set once, while no write runs, so that every write is either tracked or in the backlog.
-    is_tracking: AtomicBool,
-    needs_compaction: AtomicBool,
-    state: Mutex<Tracked>,
-}
-
-#[derive(Default)]
-struct Tracked {
-    blocks: BTreeMap<Bytes, InlineBlock>,
-    bytes: usize,
-    backlog: Option<Backlog>,
-    /// Counts the backlogs.
-    generation: u64,
-    /// No block is older, which spares most polls a pass over all of them.
-    oldest: Option<Instant>,
-}
-
-struct InlineBlock {
-    bytes: usize,
-    /// The row's value. Sharing the buffer of its write instead could keep a much larger one alive.
-    copy: Option<Bytes>,
-    written_at: Instant,
-}
-
-/// Untracked rows, which are all at or above `from`.
-#[derive(Clone, Eq, PartialEq)]
-struct Backlog {
-    from: Vec<u8>,
-    generation: u64,
-}
-
-impl InlineBlocks {
-    pub(super) fn is_tracking(&self) -> bool {
-        self.is_tracking.load(Ordering::Acquire)
-    }
-
-    /// Records the changes of a write that has just completed.
-    pub(super) fn record(&self, changes: Vec<InlineChange<'_>>) {
-        if !changes.is_empty() && self.is_tracking() {
-            self.state.lock().record(changes, now());
-        }
-    }
-
-    /// Whether the row is known to have this value, without a read.
-    pub(super) fn has_copy(&self, key: &[u8], value: &[u8]) -> bool {
-        let state = self.state.lock();
-        let copy = state.blocks.get(key).and_then(|block| block.copy.as_deref());
-        copy.is_some_and(|copy| std::ptr::eq(copy, value))
-    }
-
-    /// Makes moves read the rows, because a salvage may have dropped some.
-    pub(super) fn drop_copies(&self) {
-        self.state.lock().blocks.values_mut().for_each(|block| block.copy = None);
-    }
-
-    /// The part of `range` that may hold an inline block, if any.
-    pub(super) fn narrow(&self, range: &KeyRange) -> Option<KeyRange> {
-        if self.is_tracking() { self.state.lock().narrow(range) } else { Some(range.clone()) }
-    }
-
-    /// Whether blocks are being moved, and fewer than `bytes` of them wait.
-    pub(super) fn has_less_than(&self, bytes: usize) -> bool {
-        let state = self.state.lock();
-        self.is_tracking() && state.backlog.is_none() && state.bytes < bytes
-    }
-
-    pub(super) fn has_backlog(&self) -> bool {
-        self.state.lock().backlog.is_some()
-    }
-}
-
-impl Tracked {
-    fn record(&mut self, changes: Vec<InlineChange<'_>>, written_at: Instant) {
-        for change in changes {
-            match change {
-                InlineChange::Added { key, value } => {
-                    let bytes = value.len();
-                    let copy =
-                        (self.bytes + bytes <= COPIED_BYTES_MAX).then(|| Bytes::copy_from_slice(value));
-                    self.oldest.get_or_insert(written_at);
-                    let replaced = self.blocks.insert(key, InlineBlock { bytes, copy, written_at });
-                    self.bytes = self.bytes + bytes - replaced.map_or(0, |block| block.bytes);
-                }
-                InlineChange::Removed(key) => self.remove(key),
-                InlineChange::RemovedRange(range) => {
-                    let keys: Vec<Bytes> = self.keys_in(&range).cloned().collect();
-                    keys.iter().for_each(|key| self.remove(key));
-                }
-            }
-        }
-        if self.blocks.len() > TRACKED_BLOCKS_MAX {
-            self.begin_backlog();
-        }
-    }
-
-    fn remove(&mut self, key: &[u8]) {
-        self.bytes -= self.blocks.remove(key).map_or(0, |block| block.bytes);
-    }
-
-    fn keys_in<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = &'a Bytes> {
-        let from = (Bound::Included(&range.from[..]), Bound::Unbounded);
-        self.blocks.range::<[u8], _>(from).map(|(key, _)| key).take_while(|key| key[..] < range.to[..])
-    }
-
-    fn begin_backlog(&mut self) {
-        let generation = self.generation + 1;
-        *self =
-            Self { backlog: Some(Backlog { from: Vec::new(), generation }), generation, ..Self::default() };
-    }
-
-    fn narrow(&self, range: &KeyRange) -> Option<KeyRange> {
-        let tracked = self.keys_in(range).next().map(|key| &key[..]);
-        let backlog = self.backlog.as_ref().map(|backlog| (&backlog.from[..]).max(&range.from[..]));
-        let from = tracked.into_iter().chain(backlog).min().filter(|from| *from < &range.to[..])?;
-        Some(KeyRange { from: from.to_vec(), to: range.to.clone() })
-    }
-
-    fn is_full(&self) -> bool {
-        self.bytes >= BATCH_BYTES_MAX || self.blocks.len() >= BATCH_BLOCKS_MAX
-    }
-
-    fn has_old_block(&mut self, now: Instant) -> bool {
-        let is_old = |written_at| now.saturating_duration_since(written_at) >= AGE_MAX;
-        if self.oldest.is_some_and(is_old) {
-            self.oldest = self.blocks.values().map(|block| block.written_at).min();
-        }
-        self.oldest.is_some_and(is_old)
-    }
-
-    /// The keys and copies of the next batch, in order, so that the blocks of a stream become adjacent.
-    fn due(&mut self, now: Instant, bytes_max: usize) -> Vec<(Bytes, Option<Bytes>)> {
-        let age = |block: &InlineBlock| now.saturating_duration_since(block.written_at);
-        let is_full = self.is_full();
-        if self.bytes < BATCH_BYTES_MIN || !(is_full || self.has_old_block(now)) {
-            return Vec::new();
-        }
-        let (mut keys, mut bytes) = (Vec::new(), 0);
-        for (key, block) in self.blocks.iter().filter(|(_, block)| is_full || age(block) >= AGE_MIN) {
-            if bytes >= bytes_max || keys.len() >= BATCH_BLOCKS_MAX {
-                break;
-            }
-            bytes += block.bytes;
-            keys.push((key.clone(), block.copy.clone()));
-        }
-        if bytes < BATCH_BYTES_MIN { Vec::new() } else { keys }
-    }
-}
 
 impl RocksEngine {
     /// Moves one batch of the tracked blocks that are due, and one of the backlog.
@@ -214,9 +38,7 @@ impl RocksEngine {
         write: &mut dyn FnMut(WriteSet) -> Result<(), Error>,
     ) -> Result<MoveProgress, Error> {
         if !self.inline.is_tracking() {
-            let _no_write_in_between = self.writes.write();
-            self.inline.state.lock().begin_backlog();
-            self.inline.is_tracking.store(true, Ordering::Release);
+            self.restart_tracking();
         }
         // Moving takes space before it frees any, like rewriting mostly dead blocks.
         if self.disk_free()? < self.reserve_bytes / 2 {
@@ -224,12 +46,16 @@ impl RocksEngine {
         }
         let moved = self.move_due(write);
         self.move_backlog(write).and(moved)?;
-        let state = self.inline.state.lock();
-        Ok(if state.is_full() || state.backlog.is_some() {
+        Ok(if self.inline.has_full_batch() || self.inline.has_backlog() {
             MoveProgress::Behind(self.values.write_delay())
         } else {
             MoveProgress::Idle
         })
+    }
+
+    pub(super) fn restart_tracking(&self) {
+        let _no_write_in_between = self.writes.write();
+        self.inline.restart();
     }
 
     /// The bytes of live blocks in table files, which a compaction rewrites before it frees anything.
@@ -237,26 +63,26 @@ impl RocksEngine {
         if !self.inline.is_tracking() {
             return self.file_bytes(Table::Blocks, &[]).1;
         }
-        let Some(Backlog { from, .. }) = self.inline.state.lock().backlog.clone() else { return 0 };
-        self.file_bytes(Table::Blocks, &[KeyRange { from, ..KeyRange::all() }]).0
+        let Some(backlog) = self.inline.backlog() else { return 0 };
+        self.file_bytes(Table::Blocks, &[KeyRange { from: backlog.from, ..KeyRange::all() }]).0
     }
 
     /// Reclaims the space of a backlog that was moved. May be slow.
     pub(super) fn compact_moved_backlog(&self) {
         // A snapshot would keep the moved rows alive.
         if self.db().property_int_value(properties::NUM_SNAPSHOTS).is_ok_and(|count| count == Some(0))
-            && self.inline.needs_compaction.swap(false, Ordering::Relaxed)
+            && self.has_moved_backlog.swap(false, Ordering::Relaxed)
         {
             self.compact(Table::Blocks);
         }
     }
 
-    fn for_disk(&self, bytes: usize) -> usize {
-        if self.has_slow_syncs() { SLOW_DISK_FACTOR * bytes } else { bytes }
+    fn for_machine(&self, bytes: usize) -> usize {
+        bytes * self.inline.scale.max(if self.has_slow_syncs() { SLOW_DISK_FACTOR } else { 1 })
     }
 
     fn move_due(&self, write: &mut dyn FnMut(WriteSet) -> Result<(), Error>) -> Result<(), Error> {
-        let due = self.inline.state.lock().due(now(), self.for_disk(BATCH_BYTES_MAX));
+        let due = self.inline.due(now(), self.for_machine(BATCH_BYTES));
         let mut blocks = Vec::with_capacity(due.len());
         // An unreadable block must not keep the others in the table.
         let mut unreadable = Ok(());
@@ -274,13 +100,13 @@ impl RocksEngine {
     }
 
     fn move_backlog(&self, write: &mut dyn FnMut(WriteSet) -> Result<(), Error>) -> Result<(), Error> {
-        let Some(backlog) = self.inline.state.lock().backlog.clone() else { return Ok(()) };
+        let Some(backlog) = self.inline.backlog() else { return Ok(()) };
         let range = KeyRange { from: backlog.from.clone(), ..KeyRange::all() };
         let mut rows = self.scan_family(Table::Blocks.name(), &range);
         let (mut blocks, mut bytes, mut rest) = (Vec::new(), 0, None);
         while let Some((key, value)) = rows.next()? {
-            if bytes >= BATCH_BYTES_MAX || blocks.len() >= BATCH_BLOCKS_MAX {
-                rest = Some(Backlog { from: key.to_vec(), generation: backlog.generation });
+            if bytes >= BATCH_BYTES || blocks.len() >= BATCH_BLOCKS {
+                rest = Some(key.to_vec());
                 break;
             }
             bytes += value.len();
@@ -295,13 +121,9 @@ impl RocksEngine {
             Some(_) | None => {}
         }
         if rest.is_none() && self.file_bytes(Table::Blocks, &[]).1 >= COMPACTED_BYTES_MIN {
-            self.inline.needs_compaction.store(true, Ordering::Relaxed);
+            self.has_moved_backlog.store(true, Ordering::Relaxed);
         }
-        let mut state = self.inline.state.lock();
-        // A new backlog may have begun meanwhile, with rows below this position.
-        if state.backlog == Some(backlog) {
-            state.backlog = rest;
-        }
+        self.inline.advance(&backlog, rest);
         Ok(())
     }
 
@@ -315,9 +137,10 @@ impl RocksEngine {
         }
         let values: Vec<_> =
             blocks.iter().map(|(key, value)| (GroupFilter::of_key(key), &value[..])).collect();
-        let pointers = self.values.append_paced(&values, self.for_disk(STEP_BYTES)).map_err(value_log)?;
+        let pointers = self.values.append_paced(&values, self.for_machine(STEP_BYTES)).map_err(value_log)?;
         failpoints::reached(Failpoint::InlineCopied);
-        let per_write = blocks.len().div_ceil(WRITES_PER_BATCH_MAX).max(BLOCKS_PER_WRITE_MIN);
+        let per_write =
+            blocks.len().div_ceil(WRITES_PER_BATCH_MAX).max(BLOCKS_PER_PART_MIN * self.options.parts_max());
         let moves = blocks.into_iter().zip(pointers);
         let mut moves = moves.map(|((key, value), to)| Operation::MoveInline { key, value, to }).peekable();
         while moves.peek().is_some() {
@@ -363,57 +186,24 @@ mod tests {
 
     const SPACE: Keyspace = Keyspace { group: GroupId(16), generation: 0 };
 
-    fn added(indexes: std::ops::Range<u64>, bytes: usize) -> Vec<InlineChange<'static>> {
-        static VALUE: [u8; 1 << 10] = [7; 1 << 10];
-        indexes
-            .map(|index| InlineChange::Added { key: SPACE.numbered(index).into(), value: &VALUE[..bytes] })
-            .collect()
-    }
-
     #[test]
-    fn blocks_are_due_when_enough_of_them_are_old_or_when_there_are_many() {
-        let (mut tracked, start) = (Tracked::default(), now());
-        tracked.record(added(0..31, 1 << 10), start);
-        assert_eq!(
-            tracked.due(start + 100 * AGE_MAX, BATCH_BYTES_MAX).len(),
-            0,
-            "too few to pay for the padding"
-        );
+    fn blocks_that_are_too_many_to_track_are_still_read_and_moved() {
+        const BLOCKS: u64 = 270_000;
+        let dir = tempfile::tempdir().unwrap();
+        let options = Options { prepared_log_bytes: 0, ..Options::default() };
+        let engine = RocksEngine::open(dir.path(), &options, &Arc::default()).unwrap();
+        engine.move_inline_blocks(&mut |_| panic!("the store is empty")).unwrap();
+        let mut set = WriteSet::default();
+        (0..BLOCKS).for_each(|index| set.put(Table::Blocks, SPACE.numbered(index), "block".into()));
 
-        tracked.record(added(31..32, 1 << 10), start);
-        tracked.record(added(32..40, 1 << 10), start + AGE_MIN);
-        assert_eq!(tracked.due(start + AGE_MIN, BATCH_BYTES_MAX).len(), 0);
-        assert_eq!(tracked.due(start + AGE_MAX, BATCH_BYTES_MAX).len(), 32);
+        engine.write(set, Durability::Synced).unwrap();
 
-        tracked.record(added(40..5000, 1 << 10), start + AGE_MIN);
-        assert_eq!(tracked.due(start + AGE_MIN, BATCH_BYTES_MAX).len(), 1024);
-        assert_eq!(tracked.due(start + AGE_MIN, SLOW_DISK_FACTOR * BATCH_BYTES_MAX).len(), 4096);
-
-        tracked.record(vec![InlineChange::RemovedRange(SPACE.range())], start);
-        assert_eq!((tracked.blocks.len(), tracked.bytes), (0, 0));
-    }
-
-    #[test]
-    fn the_copies_of_blocks_that_cannot_be_moved_are_bounded() {
-        let mut tracked = Tracked::default();
-
-        tracked.record(added(0..5000, 1 << 10), now());
-
-        let copies = tracked.blocks.values().filter_map(|block| block.copy.as_ref());
-        assert_eq!(copies.map(Bytes::len).sum::<usize>(), COPIED_BYTES_MAX);
-    }
-
-    #[test]
-    fn a_cursor_starts_at_the_first_block_that_may_be_inline() {
-        let mut tracked = Tracked::default();
-        let first = |tracked: &Tracked| tracked.narrow(&SPACE.range()).map(|range| range.from);
-        assert_eq!(first(&tracked), None);
-
-        tracked.record(added(7..9, 100), now());
-        assert_eq!(first(&tracked), Some(SPACE.numbered(7)));
-
-        tracked.record(added(9..9 + TRACKED_BLOCKS_MAX as u64, 100), now());
-        assert_eq!((first(&tracked), tracked.blocks.len()), (Some(SPACE.range().from), 0));
+        assert!(engine.inline.has_backlog() && !engine.inline.has_full_batch());
+        let first_key =
+            || engine.scan(Table::Blocks, &SPACE.range(), Scan::Forward).next().unwrap().unwrap().0.to_vec();
+        assert_eq!(first_key(), SPACE.numbered(0));
+        engine.move_inline_blocks(&mut |moves| engine.write(moves, Durability::Ordered)).unwrap();
+        assert!(RocksEngine::pointer(&engine.db(), &first_key()).unwrap().is_some());
     }
 
     #[test]

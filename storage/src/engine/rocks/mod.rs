@@ -11,6 +11,7 @@ mod counting;
 mod cursor;
 mod database;
 mod inline;
+mod inline_blocks;
 mod lost_values;
 mod read_ahead;
 mod redundant;
@@ -40,7 +41,7 @@ use rocksdb::{LiveFile, Snapshot};
 
 use self::cursor::{BlocksCursor, RocksCursor, ValueReader, read_options};
 use self::database::Database;
-use self::inline::InlineBlocks;
+use self::inline_blocks::InlineBlocks;
 pub(crate) use self::salvage::directories;
 pub(crate) use self::salvage::set_aside::{DIR as SET_ASIDE_DIR, bytes_below};
 pub(crate) use self::salvage::start::{Damage, mend, only_copy};
@@ -113,6 +114,8 @@ pub(crate) struct RocksEngine {
     salvages: Salvages,
     saved: Mutex<state_file::Saved>,
     inline: InlineBlocks,
+    /// Whether the table `blocks` is to be compacted, because its backlog has moved.
+    has_moved_backlog: AtomicBool,
     /// Rises with large synced writes, and falls with others.
     pipelining_score: AtomicU32,
     /// Whether a sync takes long, as on a cloud volume.
@@ -161,7 +164,8 @@ impl RocksEngine {
             counts: Mutex::default(),
             salvages: Salvages::default(),
             saved: Mutex::default(),
-            inline: InlineBlocks::default(),
+            inline: InlineBlocks::new(options),
+            has_moved_backlog: AtomicBool::new(false),
             pipelining_score: AtomicU32::new(0),
             has_slow_syncs: AtomicBool::new(false),
             position: AtomicU64::new(0),

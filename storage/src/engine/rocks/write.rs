@@ -10,12 +10,14 @@ use rocksdb::WriteBatch;
 
 use super::RocksEngine;
 use super::database::Database;
-use super::inline::{self, InlineChange};
+use super::inline;
+use super::inline_blocks::InlineChange;
 use crate::engine::keys::{KeyRange, Table};
 use crate::engine::{Durability, Operation, WriteSet};
 use crate::error::Error;
 use crate::values::ValuePointer;
 use crate::values::tallies::PointerChanges;
+use crate::write::space;
 
 /// The maximum number of tracked deleted ranges of small rows.
 const DEAD_ROWS_MAX: usize = 4096;
@@ -48,12 +50,16 @@ impl RocksEngine {
             self.position.fetch_max(db.commit(batch, &set, now)?, Ordering::Relaxed);
             self.record(changes);
             Ok(())
-        })
+        })?;
+        if self.inline.is_overfull() {
+            self.restart_tracking();
+        }
+        Ok(())
     }
 
     fn record(&self, changes: Changes<'_>) {
         self.pointer_changes.lock().extend(changes.pointers);
-        self.inline.record(changes.inline);
+        self.inline.record(changes.inline, space::now());
         if changes.removes_blocks {
             self.request_pass();
         }
@@ -102,7 +108,7 @@ impl RocksEngine {
                         Table::Blocks => {
                             batch.delete_range_cf(*pointers, &range.from, &range.to);
                             changes.pointers.deleted_range(&range.from, &range.to);
-                            changes.inline.push(InlineChange::RemovedRange(range.clone()));
+                            changes.inline.push(InlineChange::RemovedRange(range));
                             changes.removes_blocks = true;
                         }
                         Table::BlockIndex | Table::Kept | Table::State => {
