@@ -3,6 +3,7 @@
 pub(crate) mod bulk_erasure;
 pub(crate) mod cleaning;
 pub(crate) mod erasure;
+mod freeing;
 pub(crate) mod group_filter;
 pub(crate) mod pressure;
 pub(crate) mod reclaim;

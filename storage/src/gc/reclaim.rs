@@ -20,6 +20,7 @@ use crate::blocks::index_records::DeadBlocks;
 use crate::engine::keys::{KeyRange, Keyspace, Table};
 use crate::engine::{Engine, WriteSet};
 use crate::error::Error;
+use crate::gc::freeing::Freer;
 use crate::gc::value_upkeep::ValueUpkeep;
 use crate::write::job::Work;
 use crate::write::queue::Queue;
@@ -59,9 +60,10 @@ impl Reclaimer {
         let mut pace = WriteRate { written_bytes: Arc::clone(&written_bytes), last_written_bytes: 0 };
         let values = {
             let (engine, queue) = (Arc::clone(&engine), Arc::clone(&queue));
+            let freer = Freer::start(Arc::clone(&engine), Arc::clone(&written_bytes))?;
             let pace = WriteRate { written_bytes, last_written_bytes: 0 };
             Background::start("storage-values", 1, move |ends| {
-                ValueUpkeep::new(engine.as_ref(), &queue, pace, &ends).run();
+                ValueUpkeep::new(engine.as_ref(), &queue, pace, freer, &ends).run();
             })?
         };
         let blocks = Background::start("storage-reclaim", REQUESTS_MAX, move |requests| {

@@ -1,5 +1,5 @@
-//! The background thread of the value log. It moves small blocks into the log, cleans it, frees the space of
-//! removed segments, and overwrites securely deleted messages. It also preallocates the write-ahead log.
+//! The background thread of the value log. It moves small blocks into the log, cleans it, and overwrites securely deleted
+//! messages. It also preallocates the write-ahead log.
 //!
 //! One thread does all of it, so that cleaning and overwriting never see a copy whose pointer is not written
 //! yet.
@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use crate::engine::rocks::RocksEngine;
 use crate::engine::{Engine, MoveProgress, WriteSet};
 use crate::error::Error;
+use crate::gc::freeing::Freer;
 use crate::gc::pressure::Pressure;
 use crate::gc::reclaim::{INTERVAL, WriteRate};
 use crate::gc::wipe_requests::WipeRequests;
@@ -19,7 +20,7 @@ use crate::write::job::Work;
 use crate::write::queue::{Queue, closed};
 use crate::write::space::now;
 
-/// The pause between two steps of freeing space, and the longest between two due batches. It leaves the disk to other I/O.
+/// The pause between two steps of counting, and the longest between two due batches. It leaves the disk to other I/O.
 const STEP_PAUSE: Duration = Duration::from_millis(5);
 /// The interval between checks for work. A load that begins meanwhile must not fill a third of the memtables, or its commits
 /// wait for two fsyncs until the move has caught up (broker/design/value-log.md).
@@ -36,6 +37,7 @@ pub(super) struct ValueUpkeep<'a> {
     engine: &'a dyn Engine,
     queue: &'a Queue,
     pace: WriteRate,
+    freer: Freer,
     /// Closed when the store closes.
     ends: &'a Receiver<()>,
     /// Whether the store's format has small blocks in the value log.
@@ -43,8 +45,8 @@ pub(super) struct ValueUpkeep<'a> {
     /// Whether some pointers were not read since the start. Cleaning waits for them.
     is_counting: bool,
     next_count: Instant,
-    is_freeing: bool,
-    next_free: Instant,
+    /// Whether the next pass waits for space that is being freed.
+    awaits_space: bool,
     next_move: Instant,
     /// The pause that ends at `next_move`.
     move_pause: Duration,
@@ -65,18 +67,19 @@ impl<'a> ValueUpkeep<'a> {
         engine: &'a dyn Engine,
         queue: &'a Queue,
         pace: WriteRate,
+        freer: Freer,
         ends: &'a Receiver<()>,
     ) -> Self {
         Self {
             engine,
             queue,
             pace,
+            freer,
             ends,
             moves_small_blocks: false,
             is_counting: true,
             next_count: now(),
-            is_freeing: false,
-            next_free: now(),
+            awaits_space: false,
             next_move: now(),
             move_pause: POLL_INTERVAL,
             next_rate_check: now() + INTERVAL,
@@ -90,7 +93,7 @@ impl<'a> ValueUpkeep<'a> {
         let mut next_wipe = now();
         loop {
             let next = self.next_move.saturating_duration_since(now()).min(POLL_INTERVAL);
-            let has_steps = self.is_freeing || (self.is_counting && now() >= self.next_count);
+            let has_steps = self.awaits_space || (self.is_counting && now() >= self.next_count);
             if self.sleep(if has_steps { next.min(STEP_PAUSE) } else { next }).is_err() {
                 return;
             }
@@ -169,9 +172,7 @@ impl<'a> ValueUpkeep<'a> {
 
     fn clean_when_due(&mut self) {
         let Some(rocks) = self.engine.rocks() else { return };
-        if now() >= self.next_free {
-            self.free_some(rocks);
-        }
+        let is_freeing = self.start_freeing(rocks);
         if now() >= self.next_count {
             self.count_unread(rocks);
         }
@@ -179,9 +180,8 @@ impl<'a> ValueUpkeep<'a> {
         let pressure = rocks.pressure().unwrap_or(Pressure::NONE);
         let Pass { ended, worked, removed_segments } = self.last_cleaning;
         // The next copies may need the space that is being freed.
-        if ended.elapsed() < pressure.pause(worked, removed_segments)
-            || (self.is_freeing && pressure.is_urgent())
-        {
+        self.awaits_space = is_freeing && pressure.is_urgent();
+        if self.awaits_space || ended.elapsed() < pressure.pause(worked, removed_segments) {
             return;
         }
         let started = now();
@@ -206,7 +206,7 @@ impl<'a> ValueUpkeep<'a> {
         });
         self.last_cleaning =
             Pass { ended: now(), worked: started.elapsed().saturating_sub(moving), removed_segments };
-        self.free_some(rocks);
+        self.awaits_space = self.start_freeing(rocks) && pressure.is_urgent();
     }
 
     fn count_unread(&mut self, rocks: &RocksEngine) {
@@ -217,12 +217,13 @@ impl<'a> ValueUpkeep<'a> {
         });
     }
 
-    fn free_some(&mut self, rocks: &RocksEngine) {
-        self.is_freeing = rocks.free_some().unwrap_or_else(|error| {
-            tracing::warn!(%error, "failed to free the space of removed value segments; will retry");
-            false
-        });
-        self.next_free = now() + STEP_PAUSE;
+    /// Returns whether there is space to free.
+    fn start_freeing(&self, rocks: &RocksEngine) -> bool {
+        let has_space = rocks.has_space_to_free();
+        if has_space {
+            self.freer.wake();
+        }
+        has_space
     }
 
     /// Serves the wipe requests, if there are any, and returns how long that worked. The other duties continue

@@ -14,7 +14,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::buffer::ALIGNMENT;
-use super::segment::Segment;
 use super::{ValueLog, ValuePointer};
 use crate::gc::group_filter::GroupFilter;
 use crate::gc::pressure::Pressure;
@@ -37,7 +36,7 @@ const PASS_SEGMENTS_MAX: u64 = 8;
 
 /// The bytes freed per step. Freeing a whole segment at once stalls fsyncs: for 80 to 300 ms on ext4 with
 /// `discard`, against 8 ms with steps of this size.
-pub(super) const FREED_BYTES: u64 = 8 << 20;
+pub(crate) const FREED_BYTES: u64 = 8 << 20;
 
 /// Live bytes per segment.
 pub(crate) struct Census {
@@ -143,18 +142,31 @@ impl ValueLog {
         spares + removed.iter().map(|(_, file)| file.metadata().map_or(0, |file| file.len())).sum::<u64>()
     }
 
-    /// Frees some space of removed segments that have no readers left. Returns whether there is more to free.
-    pub(crate) fn free_some(&self) -> io::Result<bool> {
-        let mut removed = self.removed.lock();
-        let is_unread = |(segment, _): &(Arc<Segment>, File)| Arc::strong_count(segment) == 1;
-        let Some(at) = removed.iter().position(is_unread) else { return Ok(false) };
-        let file = &removed[at].1;
-        let left = file.metadata()?.len().saturating_sub(FREED_BYTES);
-        file.set_len(left)?;
+    /// Whether a removed segment has no readers left, and still takes space.
+    pub(crate) fn has_space_to_free(&self) -> bool {
+        self.unread_file().is_some()
+    }
+
+    /// Frees some of that space. Returns whether there is more to free.
+    pub(crate) fn free_some(&self) -> bool {
+        let Some(file) = self.unread_file() else { return false };
+        let shrink = || {
+            let left = file.metadata()?.len().saturating_sub(FREED_BYTES);
+            file.set_len(left).map(|()| left)
+        };
+        let left = shrink().unwrap_or_else(|error| {
+            tracing::warn!(%error, "failed to truncate a removed value segment; closing it, which frees it at once");
+            0
+        });
         if left == 0 {
-            removed.swap_remove(at);
+            self.removed.lock().retain(|(_, other)| !Arc::ptr_eq(other, &file));
         }
-        Ok(removed.iter().any(is_unread))
+        self.has_space_to_free()
+    }
+
+    fn unread_file(&self) -> Option<Arc<File>> {
+        let removed = self.removed.lock();
+        removed.iter().find(|(segment, _)| Arc::strong_count(segment) == 1).map(|(_, file)| Arc::clone(file))
     }
 
     /// Whether there is so much garbage that live values should be moved even under write load.

@@ -43,7 +43,7 @@ use crate::gc::group_filter::GroupFilter;
 use crate::write::space::now;
 
 pub(crate) use self::buffer::AlignedBuffer;
-pub(crate) use self::cleaning::Census;
+pub(crate) use self::cleaning::{Census, FREED_BYTES};
 pub(crate) use self::pending::StoredValue;
 pub(crate) use self::segment::{Segment, WriteMode, has_corrupt_header};
 pub(crate) use self::wipe::{LiveRanges, Usage, ValuePin};
@@ -128,7 +128,7 @@ pub(crate) struct ValueLog {
     write_delay: Mutex<Duration>,
     next_segment: AtomicU64,
     /// Unlinked segments whose space is still to be freed.
-    removed: Mutex<Vec<(Arc<Segment>, File)>>,
+    removed: Mutex<Vec<(Arc<Segment>, Arc<File>)>>,
     spares: Mutex<Spares>,
     /// The buffer pool for reads.
     memory: Arc<BufferPool>,
@@ -377,7 +377,7 @@ impl ValueLog {
         let Some(segment) = self.segments().get(&number).cloned() else { return Ok(()) };
         let file = if self.keep_as_spare(&segment) { None } else { segment.delete()? };
         self.change_segments(|segments| segments.remove(&number));
-        self.removed.lock().extend(file.map(|file| (segment, file)));
+        self.removed.lock().extend(file.map(|file| (segment, Arc::new(file))));
         Ok(())
     }
 }

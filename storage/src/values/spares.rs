@@ -71,7 +71,7 @@ impl ValueLog {
         {
             // A spare stays listed until it is unlinked, so that no secure delete misses it.
             let file = spare.delete()?;
-            self.removed.lock().extend(spares.segments.pop().zip(file));
+            self.removed.lock().extend(spares.segments.pop().zip(file.map(Arc::new)));
         }
         drop(spares);
         // After the spares, because an appender may just have taken one.

@@ -114,7 +114,7 @@ fn space_of_a_removed_segment_is_freed_in_steps_once_it_has_no_readers() {
     let held = log.segments();
     log.remove_dead(&log.census()).unwrap();
 
-    assert!(!log.free_some().unwrap());
+    assert!(!log.free_some());
     assert_eq!(
         held[&dead.segment].read(dead).unwrap().len(),
         dead.len as usize,
@@ -124,7 +124,7 @@ fn space_of_a_removed_segment_is_freed_in_steps_once_it_has_no_readers() {
 
     let mut left = vec![file.metadata().unwrap().len()];
     while left.len() <= STEPS {
-        assert_eq!(log.free_some().unwrap(), left.len() < STEPS);
+        assert_eq!(log.free_some(), left.len() < STEPS);
         left.push(file.metadata().unwrap().len());
     }
     assert!(left.is_sorted_by(|before, after| before > after), "{left:?}");

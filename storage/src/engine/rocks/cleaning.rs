@@ -52,8 +52,12 @@ impl RocksEngine {
 
     /// Frees a little of the space of removed segments, which may stall other I/O for some milliseconds. Returns whether
     /// there is more to free.
-    pub(crate) fn free_some(&self) -> Result<bool, Error> {
-        self.values.free_some().map_err(value_log)
+    pub(crate) fn free_some(&self) -> bool {
+        self.values.free_some()
+    }
+
+    pub(crate) fn has_space_to_free(&self) -> bool {
+        self.values.has_space_to_free()
     }
 
     pub(crate) fn pressure(&self) -> Result<Pressure, Error> {

@@ -608,7 +608,7 @@ mod tests {
             }
             engine.write(set, Durability::Ordered).unwrap();
             engine.clean_values(true, &mut |_| panic!("no value is live"), &mut || ()).unwrap();
-            while engine.free_some().unwrap() {}
+            while engine.free_some() {}
 
             let [held, freed] = segments.each_ref().map(|file| file.metadata().unwrap().len());
             assert!(held > 200 << 10 && freed == 0, "{held} {freed}");
