@@ -94,8 +94,15 @@ pub(crate) const BULK_THREADS_MAX: usize = 8;
 /// With fewer cores, one thread writes all that they can publish.
 const DIVIDING_CORES_MIN: usize = 8;
 const PARTS_MAX: usize = 16;
+/// Each step of the [scale](Options::scale) needs this much of memtables, which hold a dozen batches of small blocks.
+const WRITE_BUFFER_BYTES_PER_SCALE: usize = 12 << 20;
 
 impl Options {
+    /// The factor by which batches, buffers and windows exceed those of a small server. Both its cores and its memory must allow it.
+    pub(crate) fn scale(&self) -> usize {
+        (self.write_buffer_bytes / WRITE_BUFFER_BYTES_PER_SCALE).clamp(1, self.parts_max())
+    }
+
     /// The most parts of a round, and the threads that write them.
     pub(crate) fn parts_max(&self) -> usize {
         if self.cores < DIVIDING_CORES_MIN { 1 } else { (self.cores / 2).min(PARTS_MAX) }
@@ -171,6 +178,19 @@ impl Default for Options {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn threads_follow_the_cores_and_sizes_also_need_the_memory() {
+        let sizes = |cores, cache_mib: usize| {
+            let options = Options { cores, ..Options::default().with_cache_bytes(cache_mib << 20) };
+            [options.bulk_threads(), options.parts_max(), options.scale()]
+        };
+
+        assert_eq!(sizes(2, 8192), [1, 1, 1]);
+        assert_eq!(sizes(8, 8192), [2, 4, 4]);
+        assert_eq!(sizes(32, 64), [8, 16, 1]);
+        assert_eq!(sizes(192, 8192), [8, 16, 8]);
+    }
 
     #[test]
     fn caches_scale_to_their_sum_and_memtables_stay_within_bounds() {

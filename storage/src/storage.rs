@@ -63,6 +63,7 @@ pub struct Storage {
     locations: BlockCache<BlockLocation>,
     row_budget: Arc<RowBudget>,
     buffer_pool: Arc<BufferPool>,
+    scale: usize,
     space: SpaceGate,
     exports: Arc<AtomicUsize>,
     written_bytes: Arc<AtomicU64>,
@@ -158,6 +159,7 @@ impl Storage {
             locations: BlockCache::new(options.offset_cache_bytes),
             row_budget: RowBudget::new(options.summary_cache_bytes),
             buffer_pool: block_memory,
+            scale: options.scale(),
             space: SpaceGate::new(reserve_bytes),
             exports,
             written_bytes,
@@ -384,6 +386,12 @@ impl Storage {
     /// The name of the store's file system, if it does not overwrite in place. Erased bytes may then stay on the disk.
     pub fn copy_on_write(&self) -> Result<Option<&'static str>, Error> {
         self.engine.rocks().map_or(Ok(None), RocksEngine::copy_on_write)
+    }
+
+    /// The factor, from 1 to 8, by which the store's batches and buffers exceed those of a small server.
+    #[must_use]
+    pub fn scale(&self) -> usize {
+        self.scale
     }
 
     /// Bytes written since the store was opened.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use levee_protocol::ids::GroupId;
 
-use crate::blocks::buffer_pool::BufferPool;
+use crate::blocks::buffer_pool::{BufferPool, FREE_BYTES_MAX};
 use crate::encryption::{Encryption, StoreKey, conversion, marker};
 use crate::engine::Engine;
 use crate::engine::memory::MemoryDisk;
@@ -80,7 +80,8 @@ impl VerifiedStore {
             (None, Some(encryption)) => key = Some(conversion::convert(&dir, &options, encryption)?),
             (None, None) => {}
         }
-        let memory = Arc::new(BufferPool::new(options.tail_bytes / 2));
+        let memory =
+            Arc::new(BufferPool::new((options.tail_bytes / 2).min(FREE_BYTES_MAX * options.scale())));
         let engine = Arc::new(RocksEngine::open(&dir, &options, &memory)?);
         Storage::start(with_key(&dir, engine, key.as_ref(), &memory)?, &options, memory, Some(lock), None)
     }

@@ -109,6 +109,7 @@ impl Groups {
         if let Some(wake_worker) = worker_waker() {
             storage.allow_caller_writes(Box::new(wake_worker));
         }
+        let windows = Arc::new(Windows::new(storage.scale()));
         let groups = Arc::new_cyclic(|this| Self {
             node,
             storage,
@@ -125,7 +126,7 @@ impl Groups {
             rebuilds: Rebuilds::default(),
             repairs: Arc::default(),
             snapshots: Arc::default(),
-            windows: Arc::default(),
+            windows,
             opened: Notify::new(),
             this: Weak::clone(this),
         });

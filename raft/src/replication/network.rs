@@ -448,7 +448,7 @@ mod tests {
             is_routine_command: |_| false,
             rebuilding: Mutex::default(),
             sent_from: AtomicU64::new(0),
-            windows: Arc::default(),
+            windows: Arc::new(Windows::new(1)),
             snapshots: Arc::default(),
             snapshot_progress: Mutex::default(),
         })

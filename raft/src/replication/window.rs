@@ -18,20 +18,29 @@ use crate::types::{AppendRequest, Entry};
 const OLD_BYTES: u32 = 16 << 20;
 /// More than one group has in flight, so that a replica which is stuck does not stop the others.
 const NEW_BYTES: u32 = 24 << 20;
+/// The scale of a store that this much keeps busy.
+const SCALE_PER_WINDOW: usize = 4;
 /// A smaller request with new entries is not counted, so quiet groups never wait for busy ones.
 const COUNTED_BYTES_MIN: usize = 32 << 10;
 /// The bytes in flight that can keep a thin link busy for a noticeable time.
 const BACKLOG_BYTES_MIN: usize = 512 << 10;
 
 /// The windows of the other nodes.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Windows {
+    new_bytes: u32,
     /// By node, and by whether they are for old entries.
     open: Mutex<BTreeMap<(NodeId, bool), Arc<Semaphore>>>,
     delivered: AtomicU64,
 }
 
 impl Windows {
+    /// For a node whose store has this scale. Its peers are taken to be alike.
+    pub(crate) fn new(scale: usize) -> Self {
+        let new_bytes = NEW_BYTES * scale.div_ceil(SCALE_PER_WINDOW) as u32;
+        Self { new_bytes, open: Mutex::default(), delivered: AtomicU64::new(0) }
+    }
+
     /// Waits for capacity. Entries are old once the leader has checkpointed them. The caller keeps the permit until the
     /// response arrives.
     pub(crate) async fn admit(
@@ -45,7 +54,7 @@ impl Windows {
         if !is_old && bytes < COUNTED_BYTES_MIN {
             return None;
         }
-        let size = if is_old { OLD_BYTES } else { NEW_BYTES };
+        let size = if is_old { OLD_BYTES } else { self.new_bytes };
         let empty = || Arc::new(Semaphore::new(size as usize));
         let window = Arc::clone(self.open.lock().entry((target, is_old)).or_insert_with(empty));
         window.acquire_many_owned(u32::try_from(bytes).unwrap_or(size).min(size)).await.ok()
@@ -66,7 +75,7 @@ impl Windows {
     /// Whether many bytes are in flight to a node.
     pub(crate) fn has_backlog(&self, target: NodeId) -> bool {
         let windows = self.open.lock();
-        [(true, OLD_BYTES), (false, NEW_BYTES)].into_iter().any(|(is_old, size)| {
+        [(true, OLD_BYTES), (false, self.new_bytes)].into_iter().any(|(is_old, size)| {
             let window = windows.get(&(target, is_old));
             window.is_some_and(|window| window.available_permits() + BACKLOG_BYTES_MIN <= size as usize)
         })
@@ -90,7 +99,7 @@ mod tests {
 
     #[test]
     fn old_and_new_entries_have_a_window_each_and_small_new_ones_pass() {
-        let windows = Windows::default();
+        let windows = Windows::new(1);
         let admit = |node, index, bytes| {
             let payload = EntryPayload::Normal(Proposed::synced(INLINE, vec![0; bytes].into()));
             let log_id = LogId::new(LeaderId { term: 1, node_id: NodeId(1) }, index);

@@ -13,8 +13,8 @@ use parking_lot::Mutex;
 
 /// Smaller blocks are left to the allocator, which handles them well.
 const BYTES_MIN: usize = 128 << 10;
-/// The maximum total capacity of idle buffers.
-const FREE_BYTES_MAX: usize = 16 << 20;
+/// The maximum total capacity of idle buffers on a small server.
+pub(crate) const FREE_BYTES_MAX: usize = 16 << 20;
 /// Buffers for building blocks are multiples of this size, so that blocks of similar size can share them.
 const STEP: usize = 256 << 10;
 /// The size granularity of buffers for read or received data, whose length is known.
@@ -44,7 +44,7 @@ struct Free {
 
 impl BufferPool {
     pub(crate) fn new(free_bytes_max: usize) -> Self {
-        Self { free: Mutex::default(), free_bytes_max: free_bytes_max.min(FREE_BYTES_MAX) }
+        Self { free: Mutex::default(), free_bytes_max }
     }
 
     /// Returns a builder with capacity for about `bytes` of messages.

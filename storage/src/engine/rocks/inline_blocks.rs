@@ -22,8 +22,6 @@ const BATCH_BYTES_MIN: usize = 32 << 10;
 /// The size at which a small server moves blocks at any age. The smallest memtables hold only a few batches.
 pub(super) const BATCH_BYTES: usize = 1 << 20;
 pub(super) const BATCH_BLOCKS: usize = 16 << 10;
-/// A large server's batches grow up to this fraction of its memtables.
-const BATCHES_PER_WRITE_BUFFER: usize = 12;
 /// A block gets no copy if more than this many batches wait with it.
 const COPIED_BATCHES_MAX: usize = 4;
 /// Beyond this many batches, all blocks become backlog. That bounds memory while nothing can be moved.
@@ -92,8 +90,7 @@ impl InlineBlocks {
     pub(super) fn new(options: &Options) -> Self {
         Self {
             is_tracking: AtomicBool::new(false),
-            scale: (options.write_buffer_bytes / BATCHES_PER_WRITE_BUFFER / BATCH_BYTES)
-                .clamp(1, options.parts_max()),
+            scale: options.scale(),
             shards: (0..SHARDS).map(|_| Mutex::default()).collect(),
             bytes: AtomicUsize::new(0),
             blocks: AtomicUsize::new(0),
@@ -311,15 +308,6 @@ mod tests {
 
         tracked.record(vec![InlineChange::RemovedRange(&SPACE.range())], start);
         assert_eq!((tracked.blocks.load(Ordering::Relaxed), tracked.bytes()), (0, 0));
-    }
-
-    #[test]
-    fn a_batch_grows_only_with_both_the_cores_and_the_memtables() {
-        let scale = |cores, mib: usize| {
-            InlineBlocks::new(&Options { cores, write_buffer_bytes: mib << 20, ..Options::default() }).scale
-        };
-
-        assert_eq!([scale(2, 96), scale(32, 4), scale(32, 24), scale(8, 96), scale(32, 96)], [1, 1, 2, 4, 8]);
     }
 
     #[test]

@@ -24,7 +24,7 @@ const MEBIBYTE: usize = 1 << 20;
 const REUSED_LOGS: usize = 5;
 /// One job flushes and one compacts. The others compact files that pile up during a compaction of many
 /// gigabytes, which takes minutes. Otherwise RocksDB would reach its file limit and stall every write until
-/// that one ends.
+/// that one ends. A large server has several times as many.
 const BACKGROUND_JOBS: i32 = 4;
 /// Bounds for the rate limit of background writes. A disk that measures slow may just have been busy, and
 /// none needs more than the maximum.
@@ -114,7 +114,7 @@ pub(super) fn database_options(dir: &Path, options: &Options) -> RocksOptions {
     let mut db = read_only_options().get_options_from_string(group).expect("RocksDB has this option");
     db.create_if_missing(true);
     db.create_missing_column_families(true);
-    db.set_max_background_jobs(BACKGROUND_JOBS);
+    db.set_max_background_jobs(BACKGROUND_JOBS * options.scale().div_ceil(2) as i32);
     // Overwriting an existing file changes neither its extents nor its size, so an fsync writes only data.
     // That takes about half the time and CPU of one that also commits the file system's journal.
     db.set_recycle_log_file_num(REUSED_LOGS);
