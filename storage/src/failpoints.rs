@@ -27,6 +27,8 @@ pub enum Failpoint {
     SegmentCreated,
     /// Large values are on disk (volatile ones in the page cache), but their pointers are not.
     ValuesAppended,
+    /// One part of a batch is written but not synced. Its other parts may not be written.
+    PartWritten,
     /// A batch with entries is on disk, and its callbacks have not run.
     AppendSynced,
     /// A vote is on disk, and its callback has not run.
@@ -91,13 +93,14 @@ pub enum Failpoint {
 }
 
 impl Failpoint {
-    const ALL: [Self; 36] = [
+    const ALL: [Self; 37] = [
         Self::EncryptionCopying,
         Self::EncryptionWritten,
         Self::EncryptionMoving,
         Self::KeyFileWritten,
         Self::SegmentCreated,
         Self::ValuesAppended,
+        Self::PartWritten,
         Self::AppendSynced,
         Self::VoteSynced,
         Self::Truncated,
@@ -143,6 +146,7 @@ impl Failpoint {
             Self::KeyFileWritten => "key-file-written",
             Self::SegmentCreated => "segment-begun",
             Self::ValuesAppended => "values-appended",
+            Self::PartWritten => "part-written",
             Self::AppendSynced => "append-synced",
             Self::VoteSynced => "vote-synced",
             Self::Truncated => "truncated",

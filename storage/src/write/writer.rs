@@ -20,6 +20,7 @@ use parking_lot::Mutex;
 use crate::boot::Boot;
 use crate::engine::{Durability, Engine, Position, PreparedSync, WriteSet};
 use crate::error::Error;
+use crate::failpoints::{self, Failpoint};
 use crate::metrics;
 use crate::options::Options;
 use crate::write::assembly::{Assembled, Assembler, Needs};
@@ -222,6 +223,7 @@ impl Writer {
         if let Err(error) = self.queue.health.check().and_then(|()| self.write_unsynced(set, needs)) {
             self.completions.fail(error);
         }
+        failpoints::reached(Failpoint::PartWritten);
         (needs, bytes, outcomes)
     }
 

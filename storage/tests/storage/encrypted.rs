@@ -7,6 +7,8 @@ mod compression;
 mod failpoints;
 #[path = "import_failpoints.rs"]
 mod import_failpoints;
+#[path = "large_server.rs"]
+mod large_server;
 #[path = "log_failpoints.rs"]
 mod log_failpoints;
 #[path = "pressure.rs"]

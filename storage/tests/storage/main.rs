@@ -13,6 +13,7 @@ mod erasure;
 mod failpoints;
 mod files;
 mod import_failpoints;
+mod large_server;
 mod log;
 mod log_failpoints;
 mod messages;
