@@ -364,6 +364,19 @@ pub(crate) enum Operation {
     },
 }
 
+/// The sizes of the [large](LARGE_BLOCK_BYTES) durable blocks of a write.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct LargeBlocks {
+    pub(crate) bytes: usize,
+    pub(crate) largest: usize,
+}
+
+impl LargeBlocks {
+    pub(crate) fn add(&mut self, other: Self) {
+        (self.bytes, self.largest) = (self.bytes + other.bytes, self.largest.max(other.largest));
+    }
+}
+
 /// The value of a log entry's block.
 pub(crate) struct BlockValue {
     pub(crate) bytes: Bytes,
@@ -437,6 +450,19 @@ impl WriteSet {
         } else {
             self.delete_range(table, KeyRange { from: key(from), to: key(to) });
         }
+    }
+
+    pub(crate) fn large_blocks(&self) -> LargeBlocks {
+        let mut blocks = LargeBlocks::default();
+        for operation in &self.operations {
+            if let Operation::Put { table: Table::Blocks, value, keep: ValueDurability::Durable, .. } =
+                operation
+                && value.len() >= LARGE_BLOCK_BYTES
+            {
+                blocks.add(LargeBlocks { bytes: value.len(), largest: value.len() });
+            }
+        }
+        blocks
     }
 
     pub(crate) fn has_only_moves(&self) -> bool {

@@ -8,7 +8,7 @@ use levee_protocol::ids::GroupId;
 use crate::boot::Boot;
 use crate::checksummed::append_checksum;
 use crate::engine::keys::{self, HardItem, Scope, Table};
-use crate::engine::{Durability, Engine, WriteSet};
+use crate::engine::{Durability, Engine, LargeBlocks, WriteSet};
 use crate::error::Error;
 use crate::failpoints::{Failpoint, FailpointSet};
 use crate::gc::erasure;
@@ -26,7 +26,7 @@ pub(super) struct Assembled {
     pub(super) outcomes: Vec<Outcome>,
 }
 
-/// What a set needs besides its write.
+/// What a set has, and needs besides its write.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Needs {
     pub(super) sync: bool,
@@ -35,16 +35,23 @@ pub(super) struct Needs {
     pub(super) has_early: bool,
     /// Whether log entries are in the set.
     pub(super) appends: bool,
+    pub(super) large_blocks: LargeBlocks,
     /// The failpoints that writing it reaches.
     pub(super) failpoints: FailpointSet,
 }
 
 impl Needs {
+    /// Whether a publisher waits for the set. It does for an early append too.
+    pub(super) fn is_awaited(self) -> bool {
+        self.sync || self.has_early
+    }
+
     pub(super) fn add(&mut self, other: Self) {
         self.sync |= other.sync;
         self.is_background |= other.is_background;
         self.has_early |= other.has_early;
         self.appends |= other.appends;
+        self.large_blocks.add(other.large_blocks);
         self.failpoints.extend(other.failpoints);
     }
 }
@@ -63,6 +70,7 @@ impl Assembler {
         };
         let mut batch = Assembled { set, needs: Needs::default(), outcomes: Vec::with_capacity(jobs.len()) };
         jobs.into_iter().for_each(|job| self.assemble(&mut batch, job));
+        batch.needs.large_blocks = batch.set.large_blocks();
         batch
     }
 

@@ -207,6 +207,9 @@ impl Writer {
                 self.write_unsynced(set, needs).map(|()| BatchSync::Awaited { round: self.round })
             }
         });
+        if let Some(rocks) = self.engine.rocks().filter(|_| needs.is_awaited()) {
+            rocks.score_write(needs.large_blocks);
+        }
         self.written_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         let sync = result.unwrap_or_else(|error| {
             self.completions.fail(error);
@@ -230,8 +233,7 @@ impl Writer {
     fn write_unsynced(&self, set: WriteSet, needs: Needs) -> Result<(), Error> {
         if set.is_empty() {
             Ok(())
-        } else if needs.sync || needs.has_early {
-            // A publisher waits for an early append too, so its blocks avoid the value log's sync like those of a synced one.
+        } else if needs.is_awaited() {
             self.engine.write_before_sync(set)
         } else {
             self.engine.write(set, Durability::Ordered)

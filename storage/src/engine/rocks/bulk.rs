@@ -5,7 +5,9 @@ use std::sync::atomic::Ordering;
 
 use super::{RocksEngine, value_log};
 use crate::engine::keys::Table;
-use crate::engine::{Durability, LARGE_BLOCK_BYTES, NewBlock, Operation, ValueDurability, WriteSet};
+use crate::engine::{
+    Durability, LARGE_BLOCK_BYTES, LargeBlocks, NewBlock, Operation, ValueDurability, WriteSet,
+};
 use crate::error::Error;
 use crate::failpoints::{self, Failpoint};
 use crate::gc::group_filter::GroupFilter;
@@ -25,7 +27,7 @@ impl RocksEngine {
     pub(super) fn append_bulk(&self, set: &mut WriteSet, awaited: Durability) -> Result<(), Error> {
         let bytes_min = match awaited {
             Durability::Ordered => BULK_BYTES_MIN,
-            Durability::Synced => self.next_threshold(set),
+            Durability::Synced => self.threshold(self.uncounted_bytes(set.large_blocks())),
         };
         let blocks = set.operations.iter_mut().filter_map(|operation| match operation {
             Operation::Put {
@@ -94,15 +96,16 @@ impl RocksEngine {
         }
     }
 
-    /// The threshold for a set that a publisher waits for, which then counts towards the load's score.
-    fn next_threshold(&self, set: &WriteSet) -> usize {
-        let largest = large_durable_sizes(set).max();
-        let uncounted = largest.filter(|bytes| *bytes < self.lone_block_bytes_max()).unwrap_or(0);
-        let (threshold, score) = (self.threshold(uncounted), self.pipelining_score.load(Ordering::Relaxed));
-        let is_large = large_durable_sizes(set).sum::<usize>() >= self.inline_bytes(uncounted);
+    fn uncounted_bytes(&self, blocks: LargeBlocks) -> usize {
+        if blocks.largest < self.lone_block_bytes_max() { blocks.largest } else { 0 }
+    }
+
+    /// Counts a write that publishers have waited for towards the load's score, once for all its parts.
+    pub(crate) fn score_write(&self, blocks: LargeBlocks) {
+        let score = self.pipelining_score.load(Ordering::Relaxed);
+        let is_large = blocks.bytes >= self.inline_bytes(self.uncounted_bytes(blocks));
         let next = if is_large { score + LARGE_WRITE_SCORE } else { score.saturating_sub(1) };
         self.pipelining_score.store(next.min(2 * LARGE_WRITE_SCORE), Ordering::Relaxed);
-        threshold
     }
 
     /// The threshold for blocks that are appended ahead of their write, however their sizes are distributed.
@@ -131,16 +134,6 @@ const fn value_bytes_min(keep: ValueDurability) -> usize {
     }
 }
 
-fn large_durable_sizes(set: &WriteSet) -> impl Iterator<Item = usize> {
-    let sizes = set.operations.iter().filter_map(|operation| match operation {
-        Operation::Put { table: Table::Blocks, value, keep: ValueDurability::Durable, .. } => {
-            Some(value.len())
-        }
-        _ => None,
-    });
-    sizes.filter(|bytes| *bytes >= value_bytes_min(ValueDurability::Durable))
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
@@ -151,6 +144,12 @@ mod tests {
     use crate::engine::Engine;
     use crate::engine::keys::Keyspace;
     use crate::options::Options;
+
+    fn publish(engine: &RocksEngine, set: WriteSet) {
+        let blocks = set.large_blocks();
+        engine.write_before_sync(set).unwrap();
+        engine.score_write(blocks);
+    }
 
     #[test]
     fn the_small_blocks_of_many_streams_reach_the_value_log_stream_by_stream() {
@@ -184,7 +183,7 @@ mod tests {
             let key = Keyspace { group: GroupId(16), generation: 0 }.numbered(index);
             let mut set = WriteSet::default();
             set.put(Table::Blocks, key.clone(), vec![7; kib << 10].into());
-            engine.write(set, Durability::Synced).unwrap();
+            publish(&engine, set);
             RocksEngine::pointer(&engine.db(), &key).unwrap().is_none()
         };
         let move_blocks =
@@ -216,7 +215,7 @@ mod tests {
                 set.put(Table::Blocks, key.clone(), vec![7; kib << 10].into());
                 last = key;
             }
-            engine.write_before_sync(set).unwrap();
+            publish(&engine, set);
             RocksEngine::pointer(&engine.db(), &last).unwrap().is_none()
         };
 
