@@ -1,10 +1,11 @@
 //! Protects the values that are in the log while their pointers are still to be written. Cleaning and wipes would take them
 //! for garbage.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-use super::{Segment, ValuePointer};
+use super::{Segment, ValueLog, ValuePointer};
 
 /// A value that was appended. It counts as live while this is held, so hold it until the pointer is written.
 #[derive(Clone)]
@@ -52,11 +53,15 @@ impl Segment {
     pub(crate) fn has_pending(&self) -> bool {
         !self.pending.lock().is_empty()
     }
+}
 
-    /// The length of the prefix in which every value has had its pointer written, or never will.
-    pub(crate) fn settled_bytes(&self) -> u64 {
-        // The length is read under the lock, so that no append begins in between.
-        let pending = self.pending.lock();
-        pending.first().copied().unwrap_or_else(|| self.bytes())
+impl ValueLog {
+    /// Whether no value is pending within these lengths of the segments.
+    pub(crate) fn is_settled_through(&self, lengths: &BTreeMap<u64, u64>) -> bool {
+        let is_pending = |segment: &Segment, bytes| segment.pending.lock().iter().any(|start| *start < bytes);
+        !self
+            .segments()
+            .iter()
+            .any(|(number, segment)| lengths.get(number).is_some_and(|bytes| is_pending(segment, *bytes)))
     }
 }

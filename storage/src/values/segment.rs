@@ -84,7 +84,7 @@ pub(crate) struct Segment {
     is_watched: AtomicBool,
     /// The groups that may have bytes in each part of the file.
     pub(super) groups: Mutex<WindowGroups>,
-    /// Where the [pending](super::pending) appends begin, in ascending order.
+    /// Where the [pending](super::pending) appends begin.
     pub(super) pending: Mutex<Vec<u64>>,
     /// The buffer pool for reads.
     memory: Arc<BufferPool>,

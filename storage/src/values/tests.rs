@@ -419,14 +419,14 @@ fn a_value_is_no_garbage_until_its_pointer_could_have_been_written() {
     let place = pending[0].pointer;
     append(&log, 3, 100_000);
     log.seal_full();
-    let segment = log.segment(place).unwrap();
+    let is_settled_through = |bytes| log.is_settled_through(&[(place.segment, bytes)].into());
 
     assert!(!is_sealed(&log, place));
-    assert_eq!(segment.settled_bytes(), place.offset);
+    assert!(is_settled_through(place.offset) && !is_settled_through(place.offset + 1));
 
     drop(pending);
     assert!(is_sealed(&log, place));
-    assert_eq!(segment.settled_bytes(), segment.bytes());
+    assert!(is_settled_through(u64::MAX));
 }
 
 #[test]

@@ -60,7 +60,8 @@ impl RocksEngine {
         if doubtful.is_empty() {
             return Ok(());
         }
-        // The next call finds the pointers that are still to be written.
+        // Ends the appends to retired segments. The next call finds the pointers that are still to be written.
+        self.values.seal_full();
         let segments = self.values.segments();
         let has_pending = |number: &&u64| segments.get(number).is_some_and(|segment| segment.has_pending());
         self.segments_to_recheck.lock().extend(doubtful.iter().filter(has_pending));

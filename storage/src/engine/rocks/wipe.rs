@@ -17,7 +17,7 @@ use crate::failpoints::{self, Failpoint};
 use crate::gc::group_filter::GroupFilter;
 use crate::values::{LiveRanges, Usage};
 
-/// The interval between checks for an export or for the backlog of inline blocks to end.
+/// The interval between checks for a write, an export or the backlog of inline blocks to end.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The file systems that write a changed block to another place, by their number in `statfs(2)`.
@@ -86,12 +86,12 @@ impl RocksEngine {
     /// Also waits until no reader has a view from before the call, which the compactions rely on.
     fn wipe_segments(&self, groups: GroupFilter, pause: &mut Pause<'_>) -> Result<(), Error> {
         let mut wiped = self.wipes.segments.lock();
-        let mut lengths: BTreeMap<u64, u64> = self
-            .values
-            .segments()
-            .iter()
-            .map(|(number, segment)| (*number, segment.settled_bytes()))
-            .collect();
+        let mut lengths: BTreeMap<u64, u64> =
+            self.values.segments().iter().map(|(number, segment)| (*number, segment.bytes())).collect();
+        // Garbage may lie behind a value whose pointer is still to be written.
+        while !self.values.is_settled_through(&lengths) {
+            pause(POLL_INTERVAL)?;
+        }
         wiped.retain(|number, _| lengths.contains_key(number));
         loop {
             let mut live = LiveRanges::new(&lengths);
