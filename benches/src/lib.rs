@@ -23,6 +23,7 @@
 //! | [`tiering`] | tiered streams, for the `tiering` binary |
 //! | [`backup`] | backups and restores, for the `backup` binary |
 //! | [`clusters`] | larger clusters, for the `clusters` binary |
+//! | [`ceilings`] | the serial stages that would limit large machines, for the `ceilings` binary |
 //! | [`impairments`] | bad disks and broken links, for the `failover` binary |
 //! | [`power_cut`] | what a power cut loses, for the `failover` binary |
 //! | [`results`] | runs as lines of JSON |
@@ -30,6 +31,7 @@
 //! | [`report`] | medians, ratios, tables, charts, the results page |
 
 pub mod backup;
+pub mod ceilings;
 pub mod clusters;
 pub mod disk;
 pub mod everyday;

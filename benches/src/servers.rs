@@ -125,6 +125,7 @@ pub struct Site<'a> {
 pub struct Servers {
     side: Side,
     binary: PathBuf,
+    variables: Vec<(&'static str, String)>,
     processes: Vec<Child>,
     addresses: Vec<String>,
     _dir: tempfile::TempDir,
@@ -180,11 +181,17 @@ impl Servers {
         Ok(Self {
             side,
             binary: binaries.of(side).to_owned(),
+            variables: Vec::new(),
             processes: Vec::new(),
             addresses: Vec::new(),
             root: dir.path().to_owned(),
             _dir: dir,
         })
+    }
+
+    /// Sets an environment variable for the servers that start from now on.
+    pub(crate) fn set_variable(&mut self, name: &'static str, value: String) {
+        self.variables.push((name, value));
     }
 
     /// Starts one more server, whose configuration has this client port. Does not wait until it is ready.
@@ -352,6 +359,7 @@ impl Servers {
         if self.side == Side::Levee {
             command.arg("serve");
         }
+        command.envs(self.variables.iter().cloned());
         command.arg("-c").arg(self.config(node)).stdout(Stdio::null()).stderr(log).stdin(Stdio::null());
         command.spawn().with_context(|| format!("can not start {command:?}"))
     }
@@ -374,7 +382,7 @@ impl Servers {
     }
 
     /// Keeps the probe stream, because on nats-server deleting the last stream races with creating the next.
-    fn wait_until_ready(&self) -> anyhow::Result<()> {
+    pub(crate) fn wait_until_ready(&self) -> anyhow::Result<()> {
         let body =
             format!("{{\"name\":\"READY\",\"subjects\":[\"ready\"],\"num_replicas\":{}}}", self.nodes());
         self.wait_until(|servers| {
@@ -388,7 +396,7 @@ impl Servers {
         })
     }
 
-    fn pids(&self) -> impl Iterator<Item = u32> {
+    pub(crate) fn pids(&self) -> impl Iterator<Item = u32> {
         self.processes.iter().map(Child::id)
     }
 
