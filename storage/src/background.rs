@@ -41,6 +41,11 @@ impl<T: Send + 'static> Background<T> {
         }
     }
 
+    /// Whether it is the calling thread.
+    pub(crate) fn is_current(&self) -> bool {
+        self.thread.as_ref().is_some_and(|thread| thread.thread().id() == std::thread::current().id())
+    }
+
     /// Stops the thread without joining it.
     pub(crate) fn detach(mut self) {
         self.thread = None;

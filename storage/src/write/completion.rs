@@ -30,7 +30,7 @@ pub(crate) struct Completions {
     parts: Arc<Parts>,
     /// Held while callbacks run, so that batches complete one at a time.
     state: Mutex<State>,
-    tails: Tails,
+    tails: Arc<Tails>,
     all_completed: Condvar,
     /// The position of the last completed batch that was synced.
     synced: AtomicU64,
@@ -98,7 +98,7 @@ impl Completions {
             queue,
             parts,
             state: Mutex::new(state),
-            tails: Tails::new(tail_bytes_max),
+            tails: Arc::new(Tails::new(tail_bytes_max)),
             all_completed: Condvar::new(),
             synced: AtomicU64::new(0),
         }
@@ -171,8 +171,11 @@ impl Completions {
             self.queue.syncs.completed.fetch_add(1, Ordering::Release);
         }
         batch.failpoints.reached();
-        let rooms = self.parts.map(batch.parts, |outcomes| self.report_all(outcomes, &result));
-        let room = rooms.iter().sum::<usize>() + self.report_all(batch.outcomes, &result);
+        let written = result.clone();
+        let rooms = self
+            .parts
+            .map(batch.parts, &self.tails, move |tails, outcomes| report_all(tails, outcomes, &written));
+        let room = rooms.iter().sum::<usize>() + report_all(&self.tails, batch.outcomes, &result);
         if batch.appends {
             failpoints::reached(Failpoint::AppendAcknowledged);
         }
@@ -185,14 +188,14 @@ impl Completions {
             }
         }
     }
+}
 
-    /// Returns the queue's capacity that the jobs have taken.
-    fn report_all(&self, outcomes: Vec<Outcome>, written: &Result<(), Error>) -> usize {
-        let room = outcomes.iter().map(|outcome| outcome.bytes).sum();
-        self.tails
-            .add(outcomes.into_iter().filter_map(|mut outcome| report(&mut outcome, written)).collect());
-        room
-    }
+/// Returns the queue's capacity that the jobs have taken.
+#[inline(never)] // `cargo ceilings` looks for it in stacks.
+fn report_all(tails: &Tails, outcomes: Vec<Outcome>, written: &Result<(), Error>) -> usize {
+    let room = outcomes.iter().map(|outcome| outcome.bytes).sum();
+    tails.add(outcomes.into_iter().filter_map(|mut outcome| report(&mut outcome, written)).collect());
+    room
 }
 
 /// Applies a job's effect and runs its callback. A second call does nothing.

@@ -4,50 +4,80 @@
 //! The jobs of a group keep their order. A crash may keep any of the parts of a batch that it finds unsynced.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, channel};
 
-use rayon::iter::{IndexedParallelIterator, IntoParallelIterator, ParallelIterator};
-use rayon::{ThreadPool, ThreadPoolBuilder};
-
+use crate::background::Background;
 use crate::engine::WriteSet;
 use crate::error::Error;
 use crate::write::job::{Job, Reach, Work};
 
 /// A smaller part would take less time than waking its thread.
 const PART_ROWS_MIN: usize = 32;
+/// The writer and the completion of an earlier round each give a thread one task at a time.
+const TASKS_MAX: usize = 2;
+
+type Task = Box<dyn FnOnce() + Send>;
 
 pub(crate) struct Parts {
     count_max: usize,
     rows_min: usize,
-    pool: Option<ThreadPool>,
+    /// They sleep at once. Those of a pool that steals work spin first, which took an eighth of a server's CPU time.
+    threads: Vec<Background<Task>>,
 }
 
 impl Parts {
     /// Starts a thread for each part, unless batches stay whole.
     pub(crate) fn with_threads(count_max: usize) -> Result<Self, Error> {
-        let builder = ThreadPoolBuilder::new().num_threads(count_max).thread_name(|_| "storage-part".into());
-        let pool = (count_max > 1).then(|| builder.build()).transpose();
-        let pool = pool.map_err(|error| Error::Engine(format!("storage-part thread: {error}")))?;
-        Ok(Self { count_max, rows_min: PART_ROWS_MIN, pool })
+        let run = |tasks: Receiver<Task>| tasks.iter().for_each(|task| task());
+        let threads = (0..count_max)
+            .filter(|_| count_max > 1)
+            .map(|_| Background::start("storage-part", TASKS_MAX, run));
+        Ok(Self { count_max, rows_min: PART_ROWS_MIN, threads: threads.collect::<Result<_, _>>()? })
     }
 
     /// For a simulation: divides the smallest batches too, and runs their parts in turn.
     pub(crate) fn without_threads(count_max: usize) -> Self {
-        Self { count_max, rows_min: 1, pool: None }
+        Self { count_max, rows_min: 1, threads: Vec::new() }
     }
 
     /// Whether the calling thread is one of these.
     pub(crate) fn is_current(&self) -> bool {
-        self.pool.as_ref().is_some_and(|pool| pool.current_thread_index().is_some())
+        self.threads.iter().any(Background::is_current)
     }
 
-    /// Runs `work` for each part, and waits for all.
-    pub(super) fn map<T: Send, U: Send>(&self, parts: Vec<T>, work: impl Fn(T) -> U + Send + Sync) -> Vec<U> {
-        match &self.pool {
-            Some(pool) if parts.len() > 1 => {
-                pool.install(|| parts.into_par_iter().with_max_len(1).map(work).collect())
-            }
-            _ => parts.into_iter().map(work).collect(),
+    /// Runs `work` for each part with its own handle to `shared`. Waits for all results, and returns them in any order.
+    pub(super) fn map<S, T, U>(
+        &self,
+        parts: Vec<T>,
+        shared: &Arc<S>,
+        work: impl Fn(&S, T) -> U + Clone + Send + 'static,
+    ) -> Vec<U>
+    where
+        S: Send + Sync + 'static,
+        T: Send + 'static,
+        U: Send + 'static,
+    {
+        if parts.is_empty() || self.threads.is_empty() {
+            return parts.into_iter().map(|part| work(shared, part)).collect();
         }
+        let (count, (sender, results), (running, ended)) = (parts.len(), channel(), channel::<()>());
+        for (thread, part) in self.threads.iter().zip(parts) {
+            let (shared, work, sender, running) =
+                (Arc::clone(shared), work.clone(), sender.clone(), running.clone());
+            let _ = thread.send(Box::new(move || {
+                let _ = sender.send(work(&shared, part));
+                // In this order, so that the store closes on the thread that drops it.
+                drop(shared);
+                drop(running);
+            }));
+        }
+        drop(running);
+        // This wakes the caller once, and not for each result.
+        let _ = ended.recv();
+        let results = Vec::from_iter(results.try_iter());
+        assert_eq!(results.len(), count, "the thread of a part has panicked");
+        results
     }
 
     /// Returns the parts, and the jobs that follow them. Those are all jobs if the batch stays whole.

@@ -36,7 +36,7 @@ use crate::write::space::now;
 pub(crate) struct Writer {
     engine: Arc<dyn Engine>,
     queue: Arc<Queue>,
-    assembler: Assembler,
+    assembler: Arc<Assembler>,
     completions: Arc<Completions>,
     parts: Arc<Parts>,
     overlap: Arc<Mutex<Overlap>>,
@@ -106,7 +106,7 @@ impl Writer {
         let completions =
             Completions::new(Arc::clone(&engine), Arc::clone(&queue), Arc::clone(&parts), options.tail_bytes);
         Self {
-            assembler: Assembler { engine: Arc::clone(&engine), queue: Arc::clone(&queue), boot },
+            assembler: Arc::new(Assembler { engine: Arc::clone(&engine), queue: Arc::clone(&queue), boot }),
             engine,
             queue,
             completions: Arc::new(completions),
@@ -181,18 +181,19 @@ impl Writer {
         let (began, mut bytes) = (now(), set.bytes);
         let has_rows = !set.is_empty() || !parts.is_empty();
         metrics::divided(parts.len());
-        let parts = self.parts.map(parts, |jobs| self.write_part(jobs));
-        let parts = Vec::from_iter(parts.into_iter().map(|(part_needs, part_bytes, outcomes)| {
-            needs.add(part_needs);
-            bytes += part_bytes;
-            outcomes
+        let parts = self.parts.map(parts, &self.assembler, write_part);
+        let parts = Vec::from_iter(parts.into_iter().map(|part| {
+            part.result.unwrap_or_else(|error| self.completions.fail(error));
+            needs.add(part.needs);
+            bytes += part.bytes;
+            part.outcomes
         }));
         if needs.sync {
             self.queue.syncs.begun.fetch_add(1, Ordering::Release);
         }
         let result = self.queue.health.check().and_then(|()| match (needs.sync, mode) {
             (false, _) => {
-                let result = self.write_unsynced(set, needs);
+                let result = write_unsynced(self.engine.as_ref(), set, needs);
                 if has_rows {
                     metrics::write_finished(began.elapsed(), bytes, Durability::Ordered);
                 }
@@ -204,7 +205,8 @@ impl Writer {
                     unsynced.get_or_insert(Unsynced { since: began, bytes: 0, is_background: false });
                 waiting.bytes += bytes;
                 waiting.is_background |= needs.is_background;
-                self.write_unsynced(set, needs).map(|()| BatchSync::Awaited { round: self.round })
+                write_unsynced(self.engine.as_ref(), set, needs)
+                    .map(|()| BatchSync::Awaited { round: self.round })
             }
         });
         if let Some(rocks) = self.engine.rocks().filter(|_| needs.is_awaited()) {
@@ -217,27 +219,6 @@ impl Writer {
         });
         let Needs { appends, failpoints, .. } = needs;
         self.completions.push(Written { sync, jobs: count, parts, outcomes, appends, failpoints });
-    }
-
-    /// Leaves the sync to the batch, and returns the size of the write too. A failure stops the store.
-    fn write_part(&self, jobs: Vec<Job>) -> (Needs, usize, Vec<Outcome>) {
-        let Assembled { set, needs, outcomes } = self.assembler.assemble_all(jobs);
-        let bytes = set.bytes;
-        if let Err(error) = self.queue.health.check().and_then(|()| self.write_unsynced(set, needs)) {
-            self.completions.fail(error);
-        }
-        failpoints::reached(Failpoint::PartWritten);
-        (needs, bytes, outcomes)
-    }
-
-    fn write_unsynced(&self, set: WriteSet, needs: Needs) -> Result<(), Error> {
-        if set.is_empty() {
-            Ok(())
-        } else if needs.is_awaited() {
-            self.engine.write_before_sync(set)
-        } else {
-            self.engine.write(set, Durability::Ordered)
-        }
     }
 
     /// `began` and `bytes` include the parts that the sync covers.
@@ -264,5 +245,32 @@ impl Writer {
             metrics::sync_overlapped();
         }
         DetachedSync { sync, round: self.round, position, unsynced, completions, overlap, is_overlapped }
+    }
+}
+
+struct WrittenPart {
+    result: Result<(), Error>,
+    needs: Needs,
+    bytes: usize,
+    outcomes: Vec<Outcome>,
+}
+
+/// Leaves the sync to the batch.
+fn write_part(assembler: &Assembler, jobs: Vec<Job>) -> WrittenPart {
+    let Assembled { set, needs, outcomes } = assembler.assemble_all(jobs);
+    let bytes = set.bytes;
+    let result =
+        assembler.queue.health.check().and_then(|()| write_unsynced(assembler.engine.as_ref(), set, needs));
+    failpoints::reached(Failpoint::PartWritten);
+    WrittenPart { result, needs, bytes, outcomes }
+}
+
+fn write_unsynced(engine: &dyn Engine, set: WriteSet, needs: Needs) -> Result<(), Error> {
+    if set.is_empty() {
+        Ok(())
+    } else if needs.is_awaited() {
+        engine.write_before_sync(set)
+    } else {
+        engine.write(set, Durability::Ordered)
     }
 }
