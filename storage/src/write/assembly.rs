@@ -16,7 +16,7 @@ use crate::log::early::{Admission, AppendMode};
 use crate::log::group::{Group, GroupEntry, LostSuffix, Sync, encode_log_id, read_hard_row};
 use crate::snapshot::install;
 use crate::write::completion::{Effect, Outcome};
-use crate::write::job::{Job, Mark, Work};
+use crate::write::job::{Job, Mark, Work, rows_of};
 use crate::write::queue::Queue;
 use crate::write::space::now;
 
@@ -64,10 +64,7 @@ pub(super) struct Assembler {
 
 impl Assembler {
     pub(super) fn assemble_all(&self, jobs: Vec<Job>) -> Assembled {
-        let set = WriteSet {
-            operations: Vec::with_capacity(jobs.iter().map(|job| job.work.rows()).sum()),
-            bytes: 0,
-        };
+        let set = WriteSet { operations: Vec::with_capacity(rows_of(&jobs)), bytes: 0 };
         let mut batch = Assembled { set, needs: Needs::default(), outcomes: Vec::with_capacity(jobs.len()) };
         jobs.into_iter().for_each(|job| self.assemble(&mut batch, job));
         batch.needs.large_blocks = batch.set.large_blocks();

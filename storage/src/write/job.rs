@@ -67,6 +67,11 @@ impl Job {
     }
 }
 
+/// About how many rows the jobs write.
+pub(crate) fn rows_of(jobs: &[Job]) -> usize {
+    jobs.iter().map(|job| job.work.rows()).sum()
+}
+
 pub(crate) enum Work {
     Append {
         entries: Vec<EncodedEntry>,

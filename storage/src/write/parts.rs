@@ -10,7 +10,7 @@ use std::sync::mpsc::{Receiver, channel};
 use crate::background::Background;
 use crate::engine::WriteSet;
 use crate::error::Error;
-use crate::write::job::{Job, Reach, Work};
+use crate::write::job::{Job, Reach, Work, rows_of};
 
 /// A smaller part would take less time than waking its thread.
 const PART_ROWS_MIN: usize = 32;
@@ -97,13 +97,18 @@ impl Parts {
         (parts, rest)
     }
 
+    /// Whether these jobs have the rows for several parts.
+    pub(super) fn are_enough(&self, jobs: &[Job]) -> bool {
+        self.count_max > 1 && self.count_for(rows_of(jobs)) > 1
+    }
+
     fn count_for(&self, rows: usize) -> usize {
         (rows / self.rows_min).min(self.count_max)
     }
 
     /// The number of parts and the part of each job, if there are several. Each group joins the part that is smallest so far.
     fn assign(&self, jobs: &[Job]) -> Option<(usize, Vec<Option<usize>>)> {
-        let count = self.count_for(jobs.iter().map(|job| job.work.rows()).sum());
+        let count = self.count_for(rows_of(jobs));
         if count <= 1 {
             return None;
         }

@@ -2,7 +2,7 @@
 //!
 //! One of the former at a time is the *writer thread*, which takes rounds from the queue. If a round's sync is
 //! [detached](DetachedSync), that thread gives up the role and runs the sync itself. So no write is handed to another thread, and
-//! on a fast disk the other threads never wake. While all of them sync, jobs collect in the queue for the next group commit.
+//! small rounds on a fast disk never wake the other threads. While all of them sync, jobs collect in the queue for the next group commit.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

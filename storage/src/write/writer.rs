@@ -2,8 +2,8 @@
 //!
 //! Sits between `log/entry_log.rs` and the engine. Every change to the store goes through this one queue, so the
 //! write-ahead log has each group's entries, checkpoints and purges in submission order, and nothing durable refers to
-//! something that is not. On a large server, other threads write the [parts](super::parts) of a round. On a slow disk, a
-//! round's sync runs outside the writer, which meanwhile writes the next round. `completion.rs` runs the callbacks.
+//! something that is not. On a large server, other threads write the [parts](super::parts) of a round. The sync of such a round,
+//! and any on a slow disk, runs outside the writer, which meanwhile writes the next round. `completion.rs` runs the callbacks.
 //!
 //! It does not retry: a failed write or fsync stops it permanently, because the state of the disk is then
 //! unknown.
@@ -51,8 +51,10 @@ pub(crate) struct Writer {
 pub(crate) enum SyncMode {
     /// Before the writer continues.
     InPlace,
-    /// Outside the writer, unless a job is [exclusive](super::job::Work::is_exclusive).
+    /// Outside the writer and beside other syncs, unless a job is [exclusive](super::job::Work::is_exclusive).
     Detached,
+    /// Likewise, but in turn with other syncs, which takes less CPU time.
+    DetachedInTurn,
 }
 
 /// The sync of a round that is written. The round and all later ones complete only after it has run.
@@ -78,6 +80,7 @@ struct Unsynced {
 
 impl DetachedSync {
     /// Waits for the disk, and then completes what it can.
+    #[inline(never)] // `cargo ceilings` looks for it in stacks.
     pub(crate) fn run(self) {
         let (began, Unsynced { since, bytes, is_background }) = (now(), self.unsynced);
         let result = self.sync.and_then(|sync| sync());
@@ -152,7 +155,15 @@ impl Writer {
             rocks.set_slow_syncs(is_slow);
         }
         let is_wanted = is_wanted || jobs.iter().any(|job| job.work.is_background_sync());
-        self.write(jobs, if is_wanted { SyncMode::Detached } else { SyncMode::InPlace })
+        let mode = if is_wanted {
+            SyncMode::Detached
+        } else if !is_slow && self.parts.are_enough(&jobs) {
+            // The next round's parts need not wait for the sync and the callbacks of these.
+            SyncMode::DetachedInTurn
+        } else {
+            SyncMode::InPlace
+        };
+        self.write(jobs, mode)
     }
 
     /// Writes a round. One with an exclusive job first waits for all detached syncs.
@@ -168,7 +179,7 @@ impl Writer {
             self.write_batch(std::mem::replace(&mut jobs, later), mode, &mut unsynced);
         }
         self.write_batch(jobs, mode, &mut unsynced);
-        unsynced.map(|unsynced| self.detach_sync(unsynced))
+        unsynced.map(|unsynced| self.detach_sync(unsynced, mode))
     }
 
     fn write_batch(&self, jobs: Vec<Job>, mode: SyncMode, unsynced: &mut Option<Unsynced>) {
@@ -200,7 +211,7 @@ impl Writer {
                 result.map(|()| BatchSync::Needless)
             }
             (true, SyncMode::InPlace) => self.write_synced(set, began, bytes),
-            (true, SyncMode::Detached) => {
+            (true, SyncMode::Detached | SyncMode::DetachedInTurn) => {
                 let waiting =
                     unsynced.get_or_insert(Unsynced { since: began, bytes: 0, is_background: false });
                 waiting.bytes += bytes;
@@ -235,10 +246,13 @@ impl Writer {
         result.map(|()| BatchSync::Returned(self.engine.position()))
     }
 
-    fn detach_sync(&self, unsynced: Unsynced) -> DetachedSync {
+    fn detach_sync(&self, unsynced: Unsynced, mode: SyncMode) -> DetachedSync {
         // Read before the sync, which does not cover the writes that follow.
         let position = self.engine.position();
-        let sync = self.queue.health.check().and_then(|()| self.engine.prepare_sync());
+        let sync = self.queue.health.check().and_then(|()| match self.engine.rocks() {
+            Some(rocks) if mode == SyncMode::DetachedInTurn => Ok(rocks.prepare_sync_in_turn()),
+            _ => self.engine.prepare_sync(),
+        });
         let (completions, overlap) = (Arc::clone(&self.completions), Arc::clone(&self.overlap));
         let is_overlapped = overlap.lock().sync_left();
         if is_overlapped {

@@ -50,7 +50,12 @@ impl RocksEngine {
         let mut newest = WalEnd::open_newest(db.path()).ok().flatten();
         *known = newest.take_if(|end| end.follower.reaches(written).unwrap_or(false));
         drop(known);
-        Ok(Box::new(move || Ok(db.flush_wal(true)?)))
+        Ok(sync_by_rocksdb(db))
+    }
+
+    /// Like [`Engine::prepare_sync`](crate::engine::Engine::prepare_sync), but reads nothing back, and waits for RocksDB's other syncs.
+    pub(crate) fn prepare_sync_in_turn(&self) -> PreparedSync {
+        sync_by_rocksdb(self.db())
     }
 
     /// Ends a log file that is full because of its padding. RocksDB ends one only when the memtables are full.
@@ -87,6 +92,10 @@ impl RocksEngine {
             }
         }
     }
+}
+
+fn sync_by_rocksdb(db: Arc<Database>) -> PreparedSync {
+    Box::new(move || Ok(db.flush_wal(true)?))
 }
 
 impl WalEnd {
