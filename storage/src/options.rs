@@ -29,7 +29,7 @@ pub struct Options {
     pub offset_cache_bytes: usize,
     /// Capacity of the writer's queue. Default 32 MiB. When it is full, an append blocks its thread.
     pub queue_bytes: usize,
-    /// Maximum size of one write. Default 8 MiB; larger delays the first callback, smaller syncs more often.
+    /// Maximum size of one write, to RocksDB or to the value log. Default 8 MiB; larger delays the first callback, smaller syncs more often.
     pub batch_bytes: usize,
     /// The longest write that counts as quick. Only a series of quick writes lets a caller
     /// [write itself](crate::Storage::claim_write), and a disk whose syncs usually take longer counts as slow, so that they

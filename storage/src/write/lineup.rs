@@ -12,10 +12,10 @@ const CONCURRENT_BYTES_MIN: usize = 1 << 20;
 const JOBS_EXPECTED_MAX: usize = 1024;
 
 pub(super) struct Lineup {
-    /// The jobs of the spans that have returned, as far as all earlier ones have too.
-    ready: VecDeque<Job>,
+    /// The spans that have returned, as far as all earlier ones have too.
+    ready: VecDeque<Span>,
     /// The spans after those. The first has not returned.
-    spans: VecDeque<Option<Vec<Job>>>,
+    spans: VecDeque<Option<Span>>,
     first_span: u64,
     /// The jobs after all spans.
     fresh: VecDeque<Job>,
@@ -28,6 +28,8 @@ pub(super) struct Lineup {
 pub(crate) struct Span {
     number: u64,
     pub(crate) jobs: Vec<Job>,
+    /// The bytes that are left to the writer.
+    pub(crate) bytes: usize,
 }
 
 impl Default for Lineup {
@@ -54,14 +56,13 @@ impl Lineup {
     }
 
     pub(super) fn has_append(&self) -> bool {
-        !self.spans.is_empty() || self.ready.iter().chain(&self.fresh).any(Job::is_append)
+        !self.spans.is_empty() || self.ready_jobs().chain(&self.fresh).any(Job::is_append)
     }
 
     /// The jobs that the writer may take now.
     pub(super) fn writable(&self) -> impl Iterator<Item = &Job> {
-        self.ready
-            .iter()
-            .chain(self.fresh.range(..if self.is_fresh_writable() { self.fresh.len() } else { 0 }))
+        let fresh = if self.is_fresh_writable() { self.fresh.len() } else { 0 };
+        self.ready_jobs().chain(self.fresh.range(..fresh))
     }
 
     pub(super) fn has_round(&self) -> bool {
@@ -72,10 +73,13 @@ impl Lineup {
         self.is_bulk() && (self.spans.is_empty() || self.fresh_large_bytes >= CONCURRENT_BYTES_MIN)
     }
 
-    /// Takes about `bytes_max` of the writable jobs, and at least one if there is any.
+    /// Takes writable jobs that leave about `bytes_max` to write, and at least one if there is any.
     pub(super) fn take_round(&mut self, bytes_max: usize) -> Vec<Job> {
-        let mut jobs = Vec::with_capacity((self.ready.len() + self.fresh.len()).min(JOBS_EXPECTED_MAX));
-        let bytes = take(&mut self.ready, &mut jobs, 0, bytes_max);
+        let (mut jobs, mut bytes) = (Vec::with_capacity(self.fresh.len().min(JOBS_EXPECTED_MAX)), 0);
+        while let Some(span) = self.ready.pop_front_if(|span| fits(span.bytes, bytes, bytes_max)) {
+            bytes += span.bytes.max(1);
+            jobs.extend(span.jobs);
+        }
         if self.ready.is_empty() && self.is_fresh_writable() {
             self.take_fresh(&mut jobs, bytes, bytes_max);
         }
@@ -83,18 +87,23 @@ impl Lineup {
     }
 
     pub(super) fn take_span(&mut self, bytes_max: usize) -> Span {
-        let mut span = Span { number: self.first_span + self.spans.len() as u64, jobs: Vec::new() };
-        self.take_fresh(&mut span.jobs, 0, bytes_max);
+        let (number, mut jobs) = (self.first_span + self.spans.len() as u64, Vec::new());
+        let bytes = self.take_fresh(&mut jobs, 0, bytes_max);
         self.spans.push_back(None);
-        span
+        Span { number, jobs, bytes }
     }
 
     pub(super) fn return_span(&mut self, span: Span) {
-        self.spans[(span.number - self.first_span) as usize] = Some(span.jobs);
-        while let Some(Some(jobs)) = self.spans.pop_front_if(|span| span.is_some()) {
-            self.ready.extend(jobs);
+        let at = (span.number - self.first_span) as usize;
+        self.spans[at] = Some(span);
+        while let Some(Some(span)) = self.spans.pop_front_if(|span| span.is_some()) {
+            self.ready.push_back(span);
             self.first_span += 1;
         }
+    }
+
+    fn ready_jobs(&self) -> impl Iterator<Item = &Job> {
+        self.ready.iter().flat_map(|span| &span.jobs)
     }
 
     fn is_bulk(&self) -> bool {
@@ -105,20 +114,20 @@ impl Lineup {
         self.spans.is_empty() && !self.is_bulk()
     }
 
-    fn take_fresh(&mut self, jobs: &mut Vec<Job>, bytes: usize, bytes_max: usize) {
-        let before = jobs.len();
-        take(&mut self.fresh, jobs, bytes, bytes_max);
-        self.fresh_large_bytes -= jobs[before..].iter().map(Job::large_bytes).sum::<usize>();
+    /// Adds to `jobs`, which have `bytes` already, and returns their new size.
+    fn take_fresh(&mut self, jobs: &mut Vec<Job>, mut bytes: usize, bytes_max: usize) -> usize {
+        while let Some(job) = self.fresh.pop_front_if(|job| fits(job.bytes, bytes, bytes_max)) {
+            bytes += job.bytes.max(1);
+            self.fresh_large_bytes -= job.large_bytes();
+            jobs.push(job);
+        }
+        bytes
     }
 }
 
-/// Moves jobs to `to`, which has `bytes` already, and returns its new size.
-fn take(from: &mut VecDeque<Job>, to: &mut Vec<Job>, mut bytes: usize, bytes_max: usize) -> usize {
-    while let Some(job) = from.pop_front_if(|job| bytes == 0 || bytes + job.bytes <= bytes_max) {
-        bytes += job.bytes.max(1);
-        to.push(job);
-    }
-    bytes
+/// The first job always fits.
+const fn fits(more: usize, bytes: usize, bytes_max: usize) -> bool {
+    bytes == 0 || bytes + more <= bytes_max
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ use crate::engine::{Engine, SYNCS_MAX};
 use crate::error::Error;
 use crate::metrics;
 use crate::write::job::Job;
+use crate::write::lineup::Span;
 use crate::write::parts::Parts;
 use crate::write::queue::Queue;
 use crate::write::writer::{DetachedSync, Writer};
@@ -101,7 +102,7 @@ impl Shared {
         while let Some(mut span) = self.queue.wait_for_span(span_bytes) {
             // After a failure, the writer reports it to the jobs.
             if self.queue.health.check().is_ok()
-                && let Err(error) = self.queue.storing[number].during(|| self.store_blocks(&mut span.jobs))
+                && let Err(error) = self.queue.storing[number].during(|| self.store_blocks(&mut span))
             {
                 self.queue.health.fail(&error.to_string());
             }
@@ -109,10 +110,13 @@ impl Shared {
         }
     }
 
-    fn store_blocks(&self, jobs: &mut [Job]) -> Result<(), Error> {
-        self.engine.store_blocks(jobs.iter_mut().flat_map(Job::new_blocks).collect())?;
-        let stored = jobs.iter_mut().flat_map(Job::new_blocks).filter(|block| block.stored.is_some());
-        metrics::stored_ahead(stored.map(|block| block.bytes.len()).sum());
+    fn store_blocks(&self, span: &mut Span) -> Result<(), Error> {
+        self.engine.store_blocks(span.jobs.iter_mut().flat_map(Job::new_blocks).collect())?;
+        let stored = span.jobs.iter_mut().flat_map(Job::new_blocks).filter(|block| block.stored.is_some());
+        let bytes = stored.map(|block| block.bytes.len()).sum();
+        metrics::stored_ahead(bytes);
+        // Encryption has made them larger than their jobs say.
+        span.bytes = span.bytes.saturating_sub(bytes);
         Ok(())
     }
 
