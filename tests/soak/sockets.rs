@@ -39,7 +39,7 @@ impl Sockets {
 /// This needs no warm-up, so short runs check it too. Returns a line for the summary.
 pub(crate) async fn are_released(cluster: &Cluster, before: &Sockets) -> Result<String> {
     // A server dials each peer for the route, the votes, the snapshots and the logs (broker/design/raft.md).
-    let dialed = 3 + (std::thread::available_parallelism()?.get() / 4).clamp(1, 4);
+    let dialed = 3 + (std::thread::available_parallelism()?.get() / 4).clamp(1, 8);
     // One machine is a spare.
     let with_peers_max = 2 * dialed * (MACHINES - 2);
     wait_until("the server closes its sockets", STALL_MAX, async || {

@@ -94,7 +94,7 @@ impl Machine {
 
     /// Follows `log_connections` in raft/src/transport/grpc.rs.
     fn connections_per_peer(self) -> usize {
-        usize::from(self.cores / 4).clamp(1, 4)
+        usize::from(self.cores / 4).clamp(1, 8)
     }
 }
 

@@ -125,7 +125,7 @@ struct Outgoing {
 
 /// A node has one connection to each peer's log for this many worker threads.
 const WORKERS_PER_CONNECTION: usize = 4;
-const LOG_CONNECTIONS_MAX: usize = 4;
+const LOG_CONNECTIONS_MAX: usize = 8;
 /// Maximum frames queued for one peer; further calls are rejected.
 const QUEUE_FRAMES: usize = 16_384;
 /// Maximum bytes queued for one peer; further calls are rejected.
