@@ -16,9 +16,13 @@ const PARTS: &str = "storage-part";
 const LOG_FUNCTIONS: &[&str] =
     &["WriteToWAL", "WriteGroupToWAL", "log::Writer::AddRecord", "PreprocessWrite"];
 const MEMTABLE_FUNCTIONS: &[&str] = &["WriteBatchInternal::InsertInto", "MemTable::Add"];
+/// A thread that has written a round runs this beside the next one.
+const DETACHED_FUNCTIONS: &[&str] = &["DetachedSync>::run"];
+const CALLBACK_FUNCTIONS: &[&str] = &["completion::report_all"];
 
 const LEVEE_STAGES: &[(&str, Source)] = &[
     ("a round of the writer", Source::Round),
+    ("syncing and completing rounds", Source::Completion),
     ("bulk writers", Source::Threads("storage-bulk")),
     ("moving and cleaning values", Source::Threads("storage-values")),
     ("freeing files", Source::Threads("storage-free")),
@@ -56,6 +60,8 @@ const GO_WAITS: &[&str] = &["sync.(*Mutex)", "sync.(*RWMutex)", "runtime.gcAssis
 enum Source {
     /// See [`Measurement::round`].
     Round,
+    /// See [`Measurement::completion_seconds`].
+    Completion,
     /// The threads of this name, which work independently.
     Threads(&'static str),
     /// The stacks that contain one of these. A stack belongs to the task that it names first.
@@ -161,38 +167,47 @@ impl Measurement {
         limits
     }
 
-    /// The steps of a round, which follow each other. The writer waits while its parts run.
+    /// The steps of a round, which follow each other. The writer waits while its parts run. Its callbacks and its waits count
+    /// here even if they are detached, because no counter tells how many are.
     pub(super) fn round(&self, machine: Machine) -> [Step; 6] {
-        let usage = &self.usage;
-        let (mut sampled, mut logging, mut inserting) = (0.0, 0.0, 0.0);
-        for stack in self.stacks.iter().filter(|stack| stack.thread == PARTS) {
-            sampled += 1.0;
-            if position(stack, LOG_FUNCTIONS).is_some() {
-                logging += 1.0;
-            } else if position(stack, MEMTABLE_FUNCTIONS).is_some() {
-                inserting += 1.0;
-            }
-        }
-        let pool = usage.threads(PARTS).seconds;
+        let (writer, pool) = (self.usage.threads(WRITER).seconds, self.usage.threads(PARTS).seconds);
         let [logging, inserting] =
-            [logging, inserting].map(|samples| pool * samples / f64::max(sampled, 1.0));
-        let parts = self.parts_per_write().unwrap_or(1.0);
-
-        let bytes = usage.counter("levee_storage_written_bytes_total");
-        let own_bytes = (bytes - usage.counter("levee_storage_bulk_bytes_total")).max(0.0);
-        // Large blocks go to the value log, which a writer that writes them itself must sync before RocksDB's log.
-        let syncs_per_round = if self.load.window > 1 && own_bytes > bytes / 2.0 { 2.0 } else { 1.0 };
-        let syncs = usage.counter("levee_storage_syncs_total") * syncs_per_round;
+            [LOG_FUNCTIONS, MEMTABLE_FUNCTIONS].map(|functions| self.seconds_in(PARTS, functions));
+        let (parts, [syncing, writing]) = (self.parts_per_write().unwrap_or(1.0), self.waits(machine));
         [
-            ("the writer's CPU time", usage.threads(WRITER).seconds),
+            ("the writer's CPU time", writer - self.seconds_in(WRITER, DETACHED_FUNCTIONS)),
             ("the parts, in RocksDB's log", logging),
             // The first part to arrive is usually inserted alone, and then the others together.
             ("the parts, in memtables", inserting * f64::min(2.0 / parts, 1.0)),
             ("the parts, elsewhere", (pool - logging - inserting) / parts),
-            ("waits for syncs", syncs * f64::from(machine.sync_micros) / 1e6),
-            ("waits for writes", machine.write_seconds(own_bytes)),
+            ("waits for syncs", syncing),
+            ("waits for writes", writing),
         ]
         .map(|(name, seconds)| Step { name, seconds })
+    }
+
+    /// The time of the detached syncs and of their callbacks, which follow each other. Zero if no sync is detached.
+    fn completion_seconds(&self, machine: Machine) -> f64 {
+        let detached = self.seconds_in(WRITER, DETACHED_FUNCTIONS);
+        let callbacks = self.seconds_in(PARTS, CALLBACK_FUNCTIONS) / self.parts_per_write().unwrap_or(1.0);
+        if detached > 0.0 { detached + callbacks + self.waits(machine).iter().sum::<f64>() } else { 0.0 }
+    }
+
+    /// The modelled disk's time for the writer's syncs, and for its bytes.
+    fn waits(&self, machine: Machine) -> [f64; 2] {
+        let bytes = self.usage.counter("levee_storage_written_bytes_total");
+        let own_bytes = (bytes - self.usage.counter("levee_storage_bulk_bytes_total")).max(0.0);
+        // Large blocks go to the value log, which a writer that writes them itself must sync before RocksDB's log.
+        let syncs_per_round = if self.load.window > 1 && own_bytes > bytes / 2.0 { 2.0 } else { 1.0 };
+        let syncs = self.usage.counter("levee_storage_syncs_total") * syncs_per_round;
+        [syncs * f64::from(machine.sync_micros) / 1e6, machine.write_seconds(own_bytes)]
+    }
+
+    /// The CPU time that the threads of a name spend in these functions.
+    fn seconds_in(&self, thread: &str, functions: &[&str]) -> f64 {
+        let stacks = || self.stacks.iter().filter(|stack| stack.thread == thread);
+        let inside = stacks().filter(|stack| position(stack, functions).is_some()).count();
+        self.usage.threads(thread).seconds * inside as f64 / stacks().count().max(1) as f64
     }
 
     /// The mean number of parts of the writes that were divided, if any were.
@@ -210,6 +225,7 @@ impl Measurement {
         let peers = self.load.servers - 1;
         match source {
             Source::Round => (1, self.round(machine).iter().map(|step| step.seconds).sum()),
+            Source::Completion => (1, self.completion_seconds(machine)),
             Source::Threads(name) => {
                 let threads = self.usage.threads(name);
                 (threads.count.div_ceil(self.load.servers), threads.seconds)
@@ -318,6 +334,21 @@ mod tests {
     }
 
     #[test]
+    fn a_detached_sync_and_its_callbacks_are_a_stage_beside_the_round() {
+        let stacks = [
+            (WRITER, "<levee_storage::write::writer::DetachedSync>::run;fdatasync"),
+            (WRITER, "<levee_storage::write::parts::Parts>::divide"),
+            (PARTS, "levee_storage::write::completion::report_all"),
+        ];
+        let counters = [("syncs", 1000.0), ("divided_writes", 10.0), ("write_parts", 80.0)];
+
+        let measurement = measured(&[(WRITER, 6.0), (PARTS, 16.0)], &counters, &stacks);
+
+        assert_eq!(measurement.round(MACHINE)[0].seconds, 3.0);
+        assert_eq!(measurement.completion_seconds(MACHINE), 3.0 + 2.0 + 1.0);
+    }
+
+    #[test]
     fn a_stack_counts_for_its_outermost_task_whose_instances_share_the_time() {
         let stacks = [
             ("worker", "poll;<levee_raft::transport::grpc::Dialer>::run;drop<H2ClientFuture>"),
@@ -328,6 +359,6 @@ mod tests {
 
         let stages = limits.iter().filter(|limit| limit.is_stage);
         let stages: Vec<_> = stages.map(|stage| (stage.name, stage.instances, stage.share)).collect();
-        assert_eq!(stages, [("Raft dialers", 8, 0.5 / 8.0)]);
+        assert_eq!(stages, [("Raft dialers", 16, 0.5 / 16.0)]);
     }
 }
