@@ -110,7 +110,11 @@ pub(super) fn lenient_options() -> RocksOptions {
 
 pub(super) fn database_options(dir: &Path, options: &Options) -> RocksOptions {
     // RocksDB inserts concurrently only within a group of writes, which by default ends an eighth of a MiB after a small one.
-    let group = format!("max_write_batch_group_size_bytes={}", options.batch_bytes);
+    // Its writers would also spin while they wait for their group.
+    let group = format!(
+        "max_write_batch_group_size_bytes={};enable_write_thread_adaptive_yield=false",
+        options.batch_bytes
+    );
     let mut db = read_only_options().get_options_from_string(group).expect("RocksDB has this option");
     db.create_if_missing(true);
     db.create_missing_column_families(true);
