@@ -47,6 +47,7 @@ pub const LOADS: &[Load] = &[
 
 /// The time for new routes, and then for the leaders of new streams, to settle.
 const SETTLING: Duration = Duration::from_secs(1);
+const LONE_PUBLISHING: Duration = Duration::from_millis(300);
 const READ_BYTES: usize = 64 << 10;
 
 /// The running publishers of a load.
@@ -76,6 +77,10 @@ impl Publishers {
         };
         let leaders = (0..load.streams).map(leader).collect::<anyhow::Result<Vec<_>>>()?;
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+        // Levee judges its disk by small syncs, which take long while its workers crowd a few cores.
+        let lone =
+            publish(leaders[0].to_owned(), 0, Load { window: 1, payload_bytes: 1, ..load }, Arc::default());
+        runtime.block_on(async { tokio::time::timeout(LONE_PUBLISHING, lone).await }).unwrap_or(Ok(()))?;
         let (mut tasks, counts) = (JoinSet::new(), Arc::<Counts>::default());
         for (stream, address) in (0..).zip(leaders) {
             tasks.spawn_on(publish(address.to_owned(), stream, load, Arc::clone(&counts)), runtime.handle());
