@@ -137,8 +137,9 @@ async fn three_nodes_that_lose_power_at_once_have_what_they_acknowledged() -> Re
     survives("three_nodes_that_lose_power_at_once_have_what_they_acknowledged", 3, 4).await
 }
 
-/// Restarts the nodes with slow syncs that finish in any order. While the returned file exists, the next one fails.
-async fn with_uneven_syncs(name: &str, nodes: usize) -> Result<Option<(Site, PathBuf)>> {
+/// Restarts the nodes with so many worker threads, and with slow syncs that finish in any order. While the returned file exists,
+/// the next one fails.
+async fn with_uneven_syncs(name: &str, nodes: usize, workers: usize) -> Result<Option<(Site, PathBuf)>> {
     let Some(disks) = disks_for(name, nodes)? else { return Ok(None) };
     let mut site = Site::new(Setup { nodes, ..Setup::default() }, disks).await?;
     site.create().await?;
@@ -146,6 +147,7 @@ async fn with_uneven_syncs(name: &str, nodes: usize) -> Result<Option<(Site, Pat
     site.variables = vec![
         ("LD_PRELOAD", tools::faults_library(site.cluster.dir()).await?),
         ("UNEVEN_SYNC_MS", "30".to_owned()),
+        ("TOKIO_WORKER_THREADS", workers.to_string()),
         ("FAILING_SYNC_FLAG", flag.display().to_string()),
     ];
     site.cut(Loss::Nothing, None).await?;
@@ -166,7 +168,7 @@ impl Site {
 }
 
 async fn survives_uneven_syncs(name: &str, nodes: usize, rounds: usize) -> Result<()> {
-    let Some((mut site, _)) = with_uneven_syncs(name, nodes).await? else { return Ok(()) };
+    let Some((mut site, _)) = with_uneven_syncs(name, nodes, 2).await? else { return Ok(()) };
     for round in 1..=cuts(rounds)? {
         let work = site.load_until_syncs_overlap().await?;
         tokio::time::sleep(Duration::from_millis(site.chance.random_range(0..1000))).await;
@@ -189,9 +191,29 @@ async fn three_nodes_that_lose_power_while_their_syncs_overlap_have_what_they_ac
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_large_server_that_loses_power_with_parts_and_bulk_writes_in_flight_has_what_it_acknowledged()
+-> Result<()> {
+    const NAME: &str =
+        "a_large_server_that_loses_power_with_parts_and_bulk_writes_in_flight_has_what_it_acknowledged";
+    let Some((mut site, _)) = with_uneven_syncs(NAME, 1, 16).await? else { return Ok(()) };
+    for round in 1..=cuts(3)? {
+        let work = site.load_until_syncs_overlap().await?;
+        for counter in ["levee_storage_bulk_bytes_total", "levee_storage_divided_writes_total"] {
+            let has_begun = async || Ok((site.cluster.node(0).metric(counter).await? > 0.0).then_some(()));
+            wait_until(counter, PATIENCE, has_begun).await?;
+        }
+        tokio::time::sleep(Duration::from_millis(site.chance.random_range(0..500))).await;
+        let loss = Loss::any(&mut site.chance);
+        site.cut(loss, Some(work)).await?;
+        site.recover().await.with_context(|| format!("cut {round}"))?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_single_failure_among_overlapping_syncs_stops_the_node() -> Result<()> {
     const NAME: &str = "a_single_failure_among_overlapping_syncs_stops_the_node";
-    let Some((mut site, flag)) = with_uneven_syncs(NAME, 1).await? else { return Ok(()) };
+    let Some((mut site, flag)) = with_uneven_syncs(NAME, 1, 2).await? else { return Ok(()) };
     let work = site.load_until_syncs_overlap().await?;
 
     File::create(flag)?;

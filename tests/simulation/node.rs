@@ -49,7 +49,7 @@ impl Process {
         let (config, tasks, stop, router) = (&host.config, Scope::default(), Stop::new(), Router::new());
         let options =
             if world.plan.injects(FaultKind::BitRot) { bit_rot::uncached() } else { Options::default() };
-        let storage = Storage::open_memory(host.disk(), options)?;
+        let storage = Storage::open_memory(host.disk(), Options { cores: world.plan.cores, ..options })?;
 
         let identity = identity(host);
         let peers = peers(host, &identity, &router);

@@ -154,6 +154,8 @@ pub(crate) struct Plan {
     pub(crate) publish_pause_ms: u64,
     /// Whether [thresholds] are lowered, and a client makes large removals.
     pub(crate) has_low_thresholds: bool,
+    /// What the stores are sized for. With many cores, they write their rounds in parts.
+    pub(crate) cores: usize,
     /// Timing and limits of the groups.
     pub(crate) raft: Config,
     pub(crate) injected_bug: InjectedBug,
@@ -191,6 +193,7 @@ impl Plan {
             client_loss: rng.pick(&[0, 0, 2, 10]),
             counted: rng.pick(&[-1, 1, 5]),
             local_retention: rng.pick(&["1s", "4KB"]),
+            cores: if injected_bug == InjectedBug::None { Rng::new(seed, "cores").pick(&[2, 32]) } else { 2 },
             publishers: rng.between(1, 3),
             publish_pause_ms: rng.pick(&[200, 400, 600]),
             has_low_thresholds: injected_bug == InjectedBug::None && thresholds::are_drawn(seed),
